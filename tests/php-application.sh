@@ -1,6 +1,6 @@
 #!/bin/sh
 # nginx and PHP-FPM on a shared volume, and PostgreSQL in ./pgdata, keep their data through a new image,
-# `down` and `up`. Needs a disposable host with virtiofsd and a node that is ready.
+# `down` and `up`. Needs a disposable host with a node that is ready.
 #   php-application.sh FOLDER-OF-IMAGES      made by `images.sh build`
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -81,5 +81,6 @@ soon 600 has "2: apples pears" page "$site/index.php"
 for item in apples pears; do is receipt page "$site/$item.txt"; done
 
 try blixard compose down -v
-is blog.dir.pgdata blixard volume ls -q -l blixard.app=blog
+is "" blixard volume ls -q -l blixard.app=blog
+try grep -rq pears pgdata/base
 step "PHP application: rows and files outlived a new image and down"

@@ -11,6 +11,7 @@
 #   tests/prerequisites.sh package     the programs that build packages, also for `make test-install`
 #   tests/prerequisites.sh images      the programs with which people build and serve images
 #   tests/prerequisites.sh registry    a registry server, and the programs that set it up
+#   tests/prerequisites.sh postgres    the server that `postgres.sh` puts into an image
 #   tests/prerequisites.sh ceph        the servers and clients of Ceph, for suites
 #   tests/prerequisites.sh rig         the rig and the lab
 #   tests/prerequisites.sh build rig   both
@@ -169,6 +170,9 @@ for group in "$@"; do
         program ip iproute2
         program jq jq
         program perl perl-base
+        ;;
+    postgres)
+        ls /usr/lib/postgresql/*/bin/initdb >/dev/null 2>&1 || missing="$missing postgresql"
         ;;
     ceph)
         for name in mon mgr osd; do program ceph-$name ceph-$name; done

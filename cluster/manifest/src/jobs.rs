@@ -102,7 +102,7 @@ mod tests {
         for (wrong, part) in [
             ("  a: {image: a, retries: 2}", "needs a `schedule`"),
             ("  a: {image: a, schedule: '@daily', replicas: 2}", "no replicas"),
-            ("  a: {image: a, schedule: '@daily', volumes: ['./a:/a']}", "put them into a volume"),
+            ("  a: {image: a, schedule: '@daily', volumes: ['./a:/a:copy']}", "copies of files"),
             ("  a: {image: a, schedule: '@daily', overlap: both}", "overlap"),
             ("  a: {image: a, schedule: '@daily'}\n  b: {image: b, depends_on: [a]}", "depends on the job a"),
         ] {

@@ -68,6 +68,8 @@ pub struct ComposeService {
     pub folders: Vec<Folder>,
     /// What else the file says about each of its `files`, by the path in the VM.
     pub details: BTreeMap<String, FileDetails>,
+    /// The paths of named volumes with the option `copy`, which matters if they stand for folders.
+    pub copied_volumes: Vec<String>,
     /// The services whose volumes it gets, and whether it only reads them.
     pub volumes_from: Vec<(String, bool)>,
     /// Where it mounts a named volume of the type tmpfs, which no second VM would see.
@@ -130,6 +132,7 @@ impl From<ServiceSpec> for ComposeService {
             base,
             folders: vec![],
             details: BTreeMap::new(),
+            copied_volumes: vec![],
             volumes_from: vec![],
             tmpfs_volume: None,
             refusals: vec![],

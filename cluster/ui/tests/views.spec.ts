@@ -133,7 +133,7 @@ test("backups and schedules follow the watch", async ({ ui }) => {
 
 test("a compose folder is a part of a snapshot, and is named when a fork is removed", async ({ ui }) => {
   await sh(`mkdir -p /tmp/parts/data; cd /tmp/parts; echo 1 >data/file
-    echo 'services: {app: {image: busybox, mem_limit: 128m, command: sleep 999, volumes: [./data:/data]}}' >compose.yaml
+    echo 'services: {app: {image: busybox, mem_limit: 128m, command: sleep 999, volumes: [./data:/data:copy]}}' >compose.yaml
     blixard -p parts compose up -d; blixard -p parts snapshot parts-app-1 whole`);
   await show(ui, "vms/parts/parts-app-1/snapshots");
   await expect(row(ui, "parts-app-1@whole")).toContainText("restore --stop parts-app-1 parts-app-1@whole");

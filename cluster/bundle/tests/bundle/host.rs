@@ -18,7 +18,7 @@ use super::{BUNDLE, command_line};
 
 pub const SHOP: &str = "name: shop
 services:
-  db: {image: img, command: serve, volumes: ['./pgdata:/var/lib/postgresql/data']}
+  db: {image: img, command: serve, volumes: ['./pgdata:/var/lib/postgresql/data:copy']}
   web: {image: img, command: serve, depends_on: [db]}";
 
 /// A process that is killed when this is dropped.

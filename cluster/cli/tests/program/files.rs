@@ -1,4 +1,4 @@
-//! `cp` and `run -v ./folder:/path` against a node whose VMs are folders of this computer: the program that
+//! `cp` and copied folders against a node whose VMs are folders of this computer: the program that
 //! copies files in a guest runs in this process.
 
 use std::fs;
@@ -239,7 +239,7 @@ fn a_stopped_vm_boots_for_the_copy_and_stops_again() {
 #[test]
 fn a_vm_whose_folders_cannot_be_copied_is_removed() {
     let (root, seen, _) = scene("starting", Guest::Old);
-    let (code, out, err) = blixard(root.path(), &["run", "-d", "-v", "./here:/srv", "img"], b"");
+    let (code, out, err) = blixard(root.path(), &["run", "-d", "-v", "./here:/srv:copy", "img"], b"");
     assert!(code == 1 && out.is_empty() && err.contains("blixard restart"), "{code} {err}");
     let seen = seen.lock().unwrap();
     assert!(seen.last().unwrap().starts_with(&format!("DELETE /v1/projects/default/vms/{ID}")), "{seen:?}");

@@ -79,6 +79,7 @@ pub fn read(
         service.data_on_disk.get_or_insert(DiskData::Volume);
         service.attachments.anonymous.push(mount.path);
     } else if !is_path(&mount.volume) {
+        service.copied_volumes.extend(details.asks_copy.then(|| mount.path.clone()));
         service.attachments.mounts.push(mount);
     } else if mount.volume.ends_with("docker.sock") {
         let text = format!("volumes: {:?}: there is no Docker that the VM could use", mount.volume);
@@ -141,7 +142,7 @@ fn long(node: &Node, notes: &mut Notes) -> Result<Item, Problem> {
     let source = &mut item.mount.volume;
     match kind {
         _ if item.mount.path.is_empty() => return Err(problem(node.line, "the volume has no target")),
-        _ if (item.details.is_shared || item.details.asks_copy) && kind != "bind" => {
+        _ if item.details.is_shared && kind != "bind" => {
             return Err(wrong("x-blixard of a named volume belongs to its entry at the top level".into()));
         }
         "tmpfs" => item.is_tmpfs = true,

@@ -130,7 +130,7 @@ fn backing(node: &Node, spec: &mut VolumeSpec) -> Result<Backing, Problem> {
     let (kind, flags, device) = (word("type")?, word("o")?, word("device")?);
     let driver = node.get("driver").map_or(Ok("local"), |node| text(node, "driver"))?;
     spec.size_mib = option("size").map(|size| mib(size, "size")).transpose()?;
-    let instead = "mount it on the host, offer it with `blixard share add`, and use its path";
+    let instead = "mount it on the host, and use its path";
     Ok(if driver.contains("rbd") || driver.contains("ceph") {
         let instead = "add the pool with `blixard storage add`, and use `x-blixard: {storage: NAME}`";
         Backing::Refused(format!("there is no driver {driver:?}; {instead}"))
@@ -206,6 +206,7 @@ fn give(service: &mut ComposeService, mut mount: Mount, volume: &Volume) {
             let details = FileDetails {
                 line,
                 is_shared: volume.spec.shared,
+                asks_copy: service.copied_volumes.contains(&path),
                 volume: Some(mount),
                 ..FileDetails::default()
             };

@@ -103,7 +103,7 @@ pub fn parse_mount(text: &str) -> Result<Source, String> {
                 return Err("volumes have no drivers; after `blixard storage add`, use storage=NAME".into());
             }
             ("volume", "volume-driver" | "volume-opt") => {
-                return Err("volumes have no drivers; mount it on the host, then: blixard share add".into());
+                return Err("volumes have no drivers; mount it on the host, and use its path".into());
             }
             ("volume", "volume-label") => return Err("set labels with: blixard volume create --label".into()),
             ("bind", "bind-propagation") => source.set(value)?,

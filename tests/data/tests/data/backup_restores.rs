@@ -364,9 +364,6 @@ fn a_restore_needs_the_rights_and_the_quota_for_what_it_creates(c: &Cluster) {
 
 fn a_shared_volume_comes_back_only_as_an_ordinary_one(c: &Cluster) {
     add_target(c);
-    // No VM mounts the volume, so the agent never runs that program.
-    c.stop("agent", 1);
-    c.start_with("agent", 1, "--virtiofsd /bin/false");
     c.until("blixard volume create --shared --size 32M --node n1 files");
     until("the volume exists", || c.get("volumes/files")["exists"] == true);
     back_up(c, "volume:files");

@@ -21,7 +21,7 @@ pub const ALL: &[Case] = &[
 
 pub const UP: &str = "blixard compose up -d";
 pub const DB: &str = "shop-db-1";
-pub const VOLUMES: &str = "volumes: ['./rows:/rows', /cache]";
+pub const VOLUMES: &str = "volumes: ['./rows:/rows:copy', /cache]";
 pub const WRITE: &str = "blixard exec shop-db-1 put /a root + put /rows/a rows + put /cache/a cache";
 
 /// A service with a health check, because a rollout watches others for two seconds.
@@ -53,7 +53,7 @@ pub fn create_older(c: &Cluster, service: &str, number: u64) {
 
 fn folders_and_anonymous_volumes_last_as_long_as_in_docker(c: &Cluster) {
     write(c, "db", VOLUMES);
-    c.says(UP, "blixard share add");
+    c.good(UP);
     c.good(WRITE);
     c.says(UP, "up to date");
     c.image("img", "second");
@@ -117,16 +117,16 @@ fn nested_and_many_folders_show_the_same_files(c: &Cluster) {
         write(c, "db", &format!("volumes: [{volumes}]"));
         c.good(format!("{UP}; blixard diff -f compose.yaml"));
     };
-    up("'./data/x:/x'");
+    up("'./data/x:/x:copy'");
     c.good("blixard exec shop-db-1 put /x/a inner");
-    up("'./data:/data'");
+    up("'./data:/data:copy'");
     c.has(DB, "/data/x/a", "inner");
     c.good("blixard exec shop-db-1 put /data/y/a outer");
-    let many: Vec<String> = (0..20).map(|number| format!("'./many/{number}:/m{number}'")).collect();
+    let many: Vec<String> = (0..20).map(|number| format!("'./many/{number}:/m{number}:copy'")).collect();
     up(&format!("'${{PWD}}/data/y:/y:ro', {}", many.join(", ")));
     c.has(DB, "/y/a", "outer");
     c.good("blixard exec shop-db-1 put /m7/a seven");
-    up("'./many/7:/seven'");
+    up("'./many/7:/seven:copy'");
     c.has(DB, "/seven/a", "seven");
     assert_eq!(
         c.good("blixard volume ls -q -l blixard.app=shop"),
@@ -147,9 +147,9 @@ volumes:
     };
     for (fields, reason) in [
         ("volumes: ['/proc:/host']", "kernel of this computer"),
-        ("volumes: ['far:/far']", "share add"),
+        ("volumes: ['far:/far']", "mount it on the host"),
         ("volumes: [{type: image, source: img, target: /a}]", "volume, bind and tmpfs"),
-        ("volumes: [{type: bind, source: ./no, target: /a, bind: {create_host_path: false}}]", "cannot copy"),
+        ("volumes: [{type: bind, source: ./no, target: /a, bind: {create_host_path: false}}]", "cannot give"),
         ("volumes: [{type: volume, source: data, target: /a, volume: {subpath: ../b}}]", "subpath"),
         ("volumes_from: ['container:other']", "external volume"),
         ("secrets: [key]", "KEY"),
@@ -160,7 +160,7 @@ volumes:
     file(
         "read_only: true, shm_size: 1m, tmpfs: /run, configs: [key], \
         secrets: [{source: key, uid: '7', mode: 0400}, {source: outer, target: /etc/outer}], \
-        volumes: ['data:/data:nocopy', 'bound:/bound', 'memory:/memory', '~/rows:/rows']",
+        volumes: ['data:/data:nocopy', 'bound:/bound:copy', 'memory:/memory', '~/rows:/rows:copy']",
     );
     c.good(format!("echo x | blixard secret set outer; HOME=$PWD/home KEY=hidden-value {UP}"));
     let vm = c.vm(DB);
@@ -187,7 +187,7 @@ volumes:
 }
 
 fn the_data_of_an_older_vm_moves_to_volumes_whenever_that_is_interrupted(c: &Cluster) {
-    write(c, "db", VOLUMES);
+    write(c, "db", &VOLUMES.replace(":copy", ""));
     let moments: [&dyn Fn() -> bool; 4] = [
         &|| c.vm(DB)["desired"] == "stopped",
         &|| c.vm(DB)["attachments"]["mounts"].is_array(),
@@ -223,7 +223,7 @@ fn the_data_of_an_older_vm_comes_back_after_down_and_only_once(c: &Cluster) {
 }
 
 fn older_vms_with_two_copies_of_a_folder_stay_until_the_user_chooses(c: &Cluster) {
-    let web = service("volumes: ['./rows:/rows']");
+    let web = service("volumes: ['./rows:/rows:copy']");
     c.write("compose.yaml", format!("name: shop\nservices: {{db: {}, web: {web}}}", service(VOLUMES)));
     create_older(c, "db", 1);
     create_older(c, "web", 2);
@@ -240,7 +240,7 @@ fn older_vms_with_two_copies_of_a_folder_stay_until_the_user_chooses(c: &Cluster
     c.good("blixard exec shop-db-1 put /rows/a newer; blixard apply --rollback=shop");
     sees(c, DB, "root newer cache");
 
-    write(c, "web", "volumes: ['./rows:/rows']");
+    write(c, "web", "volumes: ['./rows:/rows:copy']");
     c.fails(UP, "--force-recreate web");
     c.good(format!("{UP} --remove-orphans --force-recreate web"));
     sees(c, "shop-web-1", "- newer -");

@@ -173,7 +173,7 @@ fn choose(c: &Cluster, folder: &str, choice: &str) {
 
 fn a_moved_folder_is_recognised_and_a_copy_is_not(c: &Cluster) {
     const KEEP: &str = "to use that data: ";
-    write(c, "db", "volumes: ['./rows:/rows']");
+    write(c, "db", "volumes: ['./rows:/rows:copy']");
     c.good(format!("mkdir shop; sed 1d compose.yaml >shop/compose.yaml; cd shop; {UP}; {WRITE}"));
     c.good(format!("cp -a shop copy; cd copy; {UP}"));
     c.says("cd shop; blixard compose -p test up -d", "That is on the volume shop.dir.rows");
@@ -193,7 +193,7 @@ fn a_moved_folder_is_recognised_and_a_copy_is_not(c: &Cluster) {
 }
 
 fn two_projects_do_not_split_one_folder_unasked(c: &Cluster) {
-    write(c, "db", "volumes: ['${ROWS:-../media/rows}:/rows']");
+    write(c, "db", "volumes: ['${ROWS:-../media/rows}:/rows:copy']");
     c.good("mkdir -p shop blog media/rows; cp compose.yaml shop; sed 1d compose.yaml >blog/compose.yaml");
     c.good(format!("cd shop; {UP}; {WRITE}"));
     for folder in ["media", "media/rows", "media/rows/new"] {

@@ -18,7 +18,7 @@ pub const ALL: &[Case] = &[
 ];
 
 fn deleting_volumes_keeps_the_disk_with_a_writable_folder(c: &Cluster) {
-    c.write("a.yaml", "name: a\nvms: {db: {image: img, command: serve, volumes: ['./rows:/rows']}}");
+    c.write("a.yaml", "name: a\nvms: {db: {image: img, command: serve, volumes: ['./rows:/rows:copy']}}");
     c.good("mkdir rows; blixard apply -f a.yaml; blixard exec db put /rows/file orders");
     c.says("blixard delete -f a.yaml --volumes 2>&1", "not a volume: the disks of db");
     c.good("blixard apply -f a.yaml; blixard stop db");
@@ -198,7 +198,7 @@ fn an_operator_can_end_the_wait_for_a_host_after_a_power_failure(c: &Cluster) {
 fn vms_with_files_or_tied_peers_wait_for_a_lost_node(c: &Cluster) {
     c.without_mesh();
     c.good("blixard node cordon n1 n2; mkdir folder; touch folder/file");
-    c.run("--name files --on-node-loss restart -v ./folder:/rows img serve");
+    c.run("--name files --on-node-loss restart -v ./folder:/rows:copy img serve");
     for (name, more) in [("free", ", x-on_node_loss: restart"), ("tied", "")] {
         let usual = "image: img, command: serve, mem_limit: 128m";
         let services =

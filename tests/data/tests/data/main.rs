@@ -16,6 +16,7 @@ mod crowd;
 mod density;
 mod disks;
 mod exchanges;
+mod folders;
 mod from_nix;
 mod full_disk;
 mod harness;
@@ -76,6 +77,7 @@ const ALL: &[&[Case]] = &[
     density::ALL,
     disks::ALL,
     exchanges::ALL,
+    folders::ALL,
     from_nix::ALL,
     full_disk::ALL,
     image_defaults::ALL,

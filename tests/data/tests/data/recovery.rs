@@ -244,7 +244,7 @@ fn a_service_that_has_moved_keeps_its_newer_anonymous_volume(c: &Cluster) {
 }
 
 fn snapshots_of_a_service_keep_their_volumes(c: &Cluster) {
-    write(c, "db", "volumes: ['./rows:/rows']");
+    write(c, "db", "volumes: ['./rows:/rows:copy']");
     c.good(format!("{UP}; blixard exec {DB} put /rows/file orders + sync"));
     c.good(format!("blixard fork --suspended {DB} early late"));
     c.back_up();

@@ -32,20 +32,20 @@ fn a_trial_restore_starts_no_vm_until_it_is_finished(c: &Cluster) {
 }
 
 fn a_user_who_cannot_see_volumes_starts_no_service_beside_its_data(c: &Cluster) {
-    write(c, "db", "volumes: ['./rows:/rows']");
+    write(c, "db", "volumes: ['./rows:/rows:copy']");
     c.good(format!("{UP}; blixard exec {DB} put /rows/a orders; blixard compose down"));
     let user = c.member("default", "user");
     let rule = r#"forbid (principal == Token::"default-user", action == Action::"volume:list", resource);"#;
     let text = format!("{rule}{}", rule.replace("list", "read"));
     c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
     // The volume would have to become a shared one.
-    write(c, "db", "volumes: ['./rows:/rows'], deploy: {replicas: 2}");
+    write(c, "db", "volumes: ['./rows:/rows:copy'], deploy: {replicas: 2}");
     user.fails(UP, "nothing was changed");
     assert_eq!(c.list("ps -a").len(), 0);
 }
 
 fn a_snapshot_without_its_folders_is_not_exported_after_a_recovery(c: &Cluster) {
-    write(c, "db", "volumes: ['./rows:/rows']");
+    write(c, "db", "volumes: ['./rows:/rows:copy']");
     c.good(UP);
     c.back_up();
     c.good(format!("blixard snapshot --disk-only {DB} bare"));

@@ -48,7 +48,7 @@ fn apply_and_its_rollback_send_changed_files_or_refuse(c: &Cluster) {
     };
     let (apply, diff) = ("blixard apply -f app.yaml", "blixard diff -f app.yaml");
     let (back, copies) = ("blixard apply --rollback=shop", || c.vm("web")["attachments"]["copies"].clone());
-    let both = "'./conf:/conf:ro', './rows:/rows'";
+    let both = "'./conf:/conf:ro', './rows:/rows:copy'";
     write("serve", both);
     c.good(format!("mkdir rows; echo one >conf; {apply}; blixard exec web put /a own; echo two >conf"));
     let first = copies();

@@ -24,7 +24,7 @@ fn removals_free_the_quota_and_refused_fields_stop_only_up(c: &Cluster) {
     c.good("mkdir rows; blixard quota set -p loop --disk 1G");
     let user = c.in_project("loop");
     for (word, option) in [("orders", ""), ("bills", "--keep-disk")] {
-        user.run("--name work -v ./rows:/rows img serve");
+        user.run("--name work -v ./rows:/rows:copy img serve");
         user.good(format!("blixard exec work put /rows/file {word}; blixard rm -f {option} work"));
     }
     assert!(c.is_stored("bills"));
@@ -95,7 +95,7 @@ fn anonymous_volumes_move_in_a_drain_and_stay_on_a_lost_node(c: &Cluster) {
 }
 
 fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
-    write(c, "volumes: [/cache, './rows:/rows']", "");
+    write(c, "volumes: [/cache, './rows:/rows:copy']", "");
     let files = "/file /cache/file /rows/file";
     let put = |word: &str| {
         format!("for file in {files}; do blixard exec {DB} put $file {word}; done; blixard exec {DB} sync")
@@ -134,7 +134,7 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
 }
 
 fn forks_of_a_service_get_copies_of_its_folders(c: &Cluster) {
-    write(c, "volumes: [/cache, './rows:/rows']", "");
+    write(c, "volumes: [/cache, './rows:/rows:copy']", "");
     let files = "/file /cache/file /rows/file";
     let put = |vm: &str, word: &str| {
         c.good(format!(

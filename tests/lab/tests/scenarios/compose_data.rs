@@ -47,14 +47,14 @@ fn data_survives_a_new_image_and_down(host: Host) {
 services:
   db:
     {{image: app, {IDLE}, configs: [site],
-      volumes: ['files:/files', './pgdata:/pgdata', './conf:/conf', /cache]}}
+      volumes: ['files:/files', './pgdata:/pgdata:copy', './conf:/conf:copy', /cache]}}
   web: {{image: busybox, {IDLE}, volumes: ['files:/files:ro']}}
 configs: {{site: {{content: hello}}}}
 volumes: {{files: }}"
     );
     fs::write("compose.yaml", file).unwrap();
     import(host, "one");
-    host.shows(&format!("echo first >conf && {UP}"), "share add");
+    host.enter(&format!("echo first >conf && {UP}"));
     let write = "chown 7 /version; ls -A /pgdata; echo rows | tee /pgdata/a /declared/a >/files/a";
     assert_eq!(inside(host, "shop-db-1", &format!("{write}; cat /conf /site")), "first hello");
     assert_eq!(inside(host, "shop-web-1", "cat /files/a"), "rows");
@@ -69,10 +69,10 @@ volumes: {{files: }}"
 
 fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
     let write = |volumes: &str, more: &str| {
-        let db = format!("{{image: busybox, {IDLE}, volumes: ['/srv/shop/rows:/rows'{volumes}]}}");
+        let db = format!("{{image: busybox, {IDLE}, volumes: [/srv/shop/rows:/rows{volumes}]}}");
         fs::write("compose.yaml", format!("name: shop\nservices:\n  db: {db}\n{more}")).unwrap();
     };
-    write("", "");
+    write(":copy", "");
     host.enter(&format!(
         "mkdir -p /srv/shop/rows && echo local | tee /srv/shop/rows/a /srv/shop/rows/b && {UP}"
     ));
@@ -94,18 +94,7 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
     assert_eq!(host.enter("cat /srv/shop/out/a"), "new");
     host.shows("blixard volume ls --kept", "shop.root.srv.shop.rows");
     host.shows(UP, "up to date");
-    let more = format!("{{services: {{more: {{image: busybox, {IDLE}, volumes: [/srv/shop/more:/more]}}}}}}");
-    host.enter(&format!("echo '{more}' >more.yaml"));
-    let compose = "blixard compose -f compose.yaml -f more.yaml";
-    host.enter(&format!("{compose} create more && {compose} down more"));
-    for path in ["db:/out", "more:/more"] {
-        host.shows("blixard volume inspect shop.shares", path);
-    }
-    host.fails(&format!("blixard share rm shop && {UP}"), "would now get a copy");
-    host.fails("blixard compose run -d db", "would now get a copy");
     host.enter("blixard compose down -v");
-    host.fails(UP, "first run: blixard volume rm shop.shares");
-    host.shows("blixard volume rm shop.shares; blixard diff -f compose.yaml; true", "shop.root.srv.shop.out");
     assert_eq!(
         host.enter("blixard ps -aq; blixard volume ls -q -l blixard.app=shop"),
         "shop.root.srv.shop.rows"
@@ -120,7 +109,7 @@ services:
   web:
     {{image: app, {IDLE}, environment: [MODE], extra_hosts: ['two=192.0.2.1,::2'],
       healthcheck: {{test: 'true', interval: 3s}},
-      volumes: ['./app:/app', {{type: volume, target: /cache, read_only: true}},
+      volumes: ['./app:/app:copy', {{type: volume, target: /cache, read_only: true}},
         {{type: volume, target: /cache/inner}}]}}"
     );
     fs::write("compose.yaml", file).unwrap();
@@ -136,7 +125,7 @@ services:
     assert_eq!(run("", script), "rows one unset 2 sealed");
     assert_eq!(inside(host, "shop-web-1", "cat /app/rows; echo ${MODE-unset}"), "migrated unset");
     host.shows(UP, "up to date");
-    host.fails("blixard compose run --rm web", "file locks");
+    host.fails("blixard compose run --rm web", "another VM");
 
     let start = host.vm("shop-web-1")["start"].clone();
     host.enter("echo second >app/code; sed -i 's/read_only: true/volume: {nocopy: true}/' compose.yaml");
@@ -147,7 +136,7 @@ services:
 const OLDER_PATHS: &str = "/rows/a /missing/a /conf /cache/a /declared/a";
 
 fn write_older_project(host: Host) {
-    let volumes = "'./rows:/rows', './missing:/missing', './conf:/conf', './site:/site:ro', /cache";
+    let volumes = "'./rows:/rows', './missing:/missing', './conf:/conf', './site:/site:ro,copy', /cache";
     fs::write("compose.yaml", format!("services: {{db: {{image: app, {IDLE}, volumes: [{volumes}]}}}}"))
         .unwrap();
     import(host, "one");
@@ -199,7 +188,7 @@ fn the_first_edit_of_a_moved_file_arrives(host: Host) {
 }
 
 fn a_fork_of_a_service_continues_with_its_own_data(host: Host) {
-    let db = format!("{{image: busybox, {IDLE}, volumes: ['./rows:/rows', /cache]}}");
+    let db = format!("{{image: busybox, {IDLE}, volumes: ['./rows:/rows:copy', /cache]}}");
     fs::write("compose.yaml", format!("name: shop\nservices:\n  db: {db}")).unwrap();
     host.enter(&format!("mkdir rows && echo local >rows/a && {UP}"));
     let add =

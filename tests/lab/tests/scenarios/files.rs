@@ -1,4 +1,4 @@
-//! Files between the host and VMs: `cp` and `run -v ./folder:/path`.
+//! Files between the host and VMs: `cp` and `run -v ./folder:/path:copy`.
 
 use std::fs;
 use std::process::Command;
@@ -47,7 +47,7 @@ fn files_can_be_copied_to_and_from_running_and_stopped_vms(host: Host) {
 fn folders_of_the_user_are_copied_before_the_workload_starts(host: Host) {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("greeting"), "hello\n").unwrap();
-    let mount = format!("{}:/data:ro", folder.path().display());
+    let mount = format!("{}:/data:ro,copy", folder.path().display());
     let script = "cat /data/greeting; touch /data/new 2>/dev/null || echo read-only";
     let run = ["run", "--name", "folders", "-v", &mount, "busybox", "sh", "-c", script];
     assert_eq!(host.blixard(&run).good(), "hello\nread-only\n");

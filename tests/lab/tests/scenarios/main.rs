@@ -14,6 +14,7 @@ mod echo;
 mod emulator;
 mod files;
 mod first_hour;
+mod folders;
 mod from_nix;
 mod guest;
 mod kernels;
@@ -64,6 +65,7 @@ const ALL: &[&[Scenario]] = &[
     control_plane::ALL,
     disks::ALL,
     files::ALL,
+    folders::ALL,
     kernels::ALL,
     mounts::ALL,
     move_faults::ALL,

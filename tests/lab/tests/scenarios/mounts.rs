@@ -50,8 +50,9 @@ impl Project {
 fn mounts_are_stacked_and_do_not_write_into_each_other(host: Host) {
     let p = Project::new(host, &["app/main", "app/data/db", "themes/new", "conf", "hosts"]);
     let many: Vec<String> = (0..100).map(|number| format!("-v stacked:/many/{number}")).collect();
-    let options = "-v @/app:/app:ro -v stacked:/app/data -v @/themes:/app/data/themes:ro -v /app/cache \
-        -v @/conf:/opt/tool/conf:ro -v @/hosts:/etc/hosts:ro -v @/missing:/empty:ro -v seeded:/etc \
+    let options = "-v @/app:/app:ro,copy -v stacked:/app/data -v @/themes:/app/data/themes:ro,copy \
+        -v /app/cache -v @/conf:/opt/tool/conf:ro,copy -v @/hosts:/etc/hosts:ro,copy \
+        -v @/missing:/empty:ro,copy -v seeded:/etc \
         --tmpfs /app/tmp:size=1m,mode=750,uid=7 --shm-size 3m --read-only -v emptied:/usr";
     p.blixard(&format!("run -d --name stacked {options} {} busybox sleep 9999", many.join(" "))).good();
     let sh = |script| p.sh("stacked", script);
@@ -67,7 +68,7 @@ fn mounts_are_stacked_and_do_not_write_into_each_other(host: Host) {
     assert_eq!(sh(writable), "/app/cache /app/data /app/tmp /many/0/themes");
 
     p.write("conf", "changed");
-    p.blixard("update stacked -v @/conf:/opt/tool/conf:ro").good();
+    p.blixard("update stacked -v @/conf:/opt/tool/conf:ro,copy").good();
     assert_eq!(sh("cat /opt/tool/conf"), "changed");
     p.blixard("secret set stacked @/conf").good();
     let own = json!({ "name": "stacked", "file": "own", "path": "/app/key", "uid": 7, "mode": 0o400 });
@@ -108,12 +109,11 @@ fn a_subpath_shows_only_its_part_of_a_volume(host: Host) {
 
 fn a_writable_copy_outlives_its_vm_and_moves_to_a_volume(host: Host) {
     let p = Project::new(host, &["data/db", "conf"]);
-    let created = p.blixard("create --name copied -v @/data:/data -v @/conf:/conf busybox sleep 9999");
-    assert!(created.code == 0 && created.err.contains("blixard share add"), "{}", created.err);
+    p.blixard("create --name copied -v @/data:/data:copy -v @/conf:/conf:copy busybox sleep 9999").good();
     p.blixard("start copied").good();
     p.sh("copied", "echo live >/data/db; echo live >/conf");
     p.write("conf", "changed");
-    let updated = p.blixard("update copied -v @/conf:/conf");
+    let updated = p.blixard("update copied -v @/conf:/conf:copy");
     assert!(updated.err.contains("blixard cp -a"), "{}", updated.err);
     assert_eq!(p.sh("copied", "cat /conf"), "live");
     p.blixard("cp -a @/conf copied:/conf").good();

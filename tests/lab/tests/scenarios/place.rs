@@ -90,9 +90,9 @@ impl Place {
             let status = Command::new("sh").args([&format!("{SOURCE_TREE}/tests/e2b.sh"), sdk]).status()?;
             assert!(status.success(), "cannot install the SDKs");
         }
-        if scenario.needs_buildah {
-            let status = Command::new("sh").arg(format!("{SOURCE_TREE}/tests/buildah.sh")).status()?;
-            assert!(status.success(), "cannot create the image with Buildah");
+        if let Some(script) = scenario.image_script {
+            let status = Command::new("sh").arg(format!("{SOURCE_TREE}/tests/{script}")).status()?;
+            assert!(status.success(), "{script} cannot create its image");
         }
         let mut command = self.command(scenario);
         let mut run = || command.status().map_err(|error| format!("run `sh tests/build.sh` first: {error}"));

@@ -38,8 +38,8 @@ fn a_repeated_apply_takes_back_what_an_interrupted_one_has_changed(host: Host) {
 }
 
 fn a_repeated_apply_copies_the_files_that_an_interrupted_one_has_left(host: Host) {
-    let web =
-        "image: busybox, command: tail -f /site/page, volumes: ['./site:/site:ro'], stop_grace_period: 1s";
+    let web = "image: busybox, command: tail -f /site/page, volumes: ['./site:/site:ro,copy'], \
+        stop_grace_period: 1s";
     fs::write("shop.yaml", format!("name: shop\nvms: {{web: {{{web}}}}}")).unwrap();
     host.enter("mkdir site && echo welcome >site/page");
     interrupt_apply(host, "blixard inspect web");

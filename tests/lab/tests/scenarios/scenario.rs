@@ -15,7 +15,8 @@ pub struct Scenario {
     runs_release: bool,
     are_apart: bool,
     pub needs_nix: bool,
-    pub needs_buildah: bool,
+    /// The script in `tests/` that creates an image for it.
+    pub image_script: Option<&'static str>,
     pub sdk: Option<&'static str>,
     pub hosts: u8,
     pub only_in: Option<Place>,
@@ -72,7 +73,7 @@ impl Scenario {
             runs_release: false,
             are_apart: false,
             needs_nix: false,
-            needs_buildah: false,
+            image_script: None,
             sdk: None,
         }
     }
@@ -104,7 +105,12 @@ impl Scenario {
 
     /// It needs the image of `tests/buildah.sh`.
     pub const fn with_buildah(self) -> Self {
-        Self { needs_buildah: true, ..self.long().only_in_lab() }
+        Self { image_script: Some("buildah.sh"), ..self.long().only_in_lab() }
+    }
+
+    /// It needs the image of `tests/postgres.sh`.
+    pub const fn with_postgres(self) -> Self {
+        Self { image_script: Some("postgres.sh"), ..self.long().only_in_lab() }
     }
 
     /// It is left out of `make test`.

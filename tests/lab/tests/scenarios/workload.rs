@@ -150,7 +150,7 @@ fn a_detached_run_fails_if_its_program_cannot_start(host: Host) {
     host.blixard_with_input(&["secret", "set", "word"], b"open-sesame").good();
     // With secrets or a folder, the guest is ready before its program starts.
     host.sh("mkdir -p /run/blixard-test-folder && touch /run/blixard-test-folder/file").good();
-    let folder = "-v /run/blixard-test-folder:/folder:ro";
+    let folder = "-v /run/blixard-test-folder:/folder:ro,copy";
     for (options, program, code) in
         [("", "/no/such/program", 127), ("--secret word", "/etc", 126), (folder, "/folder/file", 126)]
     {

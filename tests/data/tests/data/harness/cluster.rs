@@ -141,7 +141,7 @@ impl Cluster {
     }
 
     /// Starts `node`, `agent`, `netd` or `rbd`, and does not wait for it. VMs get cgroups only if the host's
-    /// folder has a link `cgroup`. A link `virtiofsd` there names that program.
+    /// folder has a link `cgroup`.
     pub fn start(&self, service: &'static str, host: u32) {
         self.start_with(service, host, "");
     }
@@ -151,15 +151,13 @@ impl Cluster {
         let at = format!("{FOLDER}/{host}");
         let cgroup = fs::read_link(format!("{at}/cgroup"))
             .map_or("--no-cgroup".into(), |root| format!("--cgroup {} --no-limits", root.display()));
-        let virtiofsd = fs::read_link(format!("{at}/virtiofsd"))
-            .map_or(String::new(), |program| format!("--virtiofsd {}", program.display()));
         let has_address = !Path::new(&format!("{at}/no-address")).exists();
         let address = if has_address { format!("--address 127.0.0.1:744{host}") } else { String::new() };
         let command = match service {
             "netd" => format!("nsenter --net={at}/net blixard-netd --socket {at}/run/netd.sock"),
             "agent" => format!(
                 "blixard-agent --state {at}/agent --run {at}/run --vmm \"$VMM\" {cgroup} --templates 0 \
-                --init {FOLDER}/init --uid-base {} --uid-count {UIDS} --shares {at}/shares {virtiofsd}",
+                --init {FOLDER}/init --uid-base {} --uid-count {UIDS} --shares {at}/shares",
                 first_uid(host)
             ),
             "node" => format!(

@@ -9,14 +9,10 @@ use crate::harness::Cluster;
 /// Forms a cluster whose last host offers the share `www`, and is the only one that takes VMs.
 pub fn form(c: &Cluster, hosts: u32) {
     Cluster::share_reserve(hosts);
-    let virtiofsd = blixard_needs::virtiofsd().unwrap();
-    c.good(format!("ln -s {virtiofsd} {hosts}/virtiofsd; mkdir www; chown 1000:1000 www"));
+    c.good("mkdir www; chown 1000:1000 www");
     c.form(hosts);
-    // The command line knows by the boot id that it runs on the host with the folder.
-    c.on(hosts).good(format!(
-        "cp {hosts}/run/boot-id .; mount --bind boot-id /proc/sys/kernel/random/boot_id
-        blixard share --declarations {hosts}/shares add www --user 1000:1000"
-    ));
+    crate::folders::make_local(c, hosts);
+    c.on(hosts).good(format!("blixard share --declarations {hosts}/shares add www --user 1000:1000"));
     if hosts > 1 {
         c.with_mesh(hosts);
     }

@@ -37,10 +37,10 @@ pub fn twin<'a>(wanted: &Wanted, site: &'a Site) -> Option<&'a VmView> {
 }
 
 /// Servers such as PostgreSQL look for a second instance among the processes, which are those of one VM.
-pub fn second_server(vm: &VmView, volume: &str) -> Obstacle {
+pub fn second_server(vm: &VmView, files: &str) -> Obstacle {
     Obstacle {
         cause: format!(
-            "{} runs the same command with the volume {volume}, and may not notice a server in another VM",
+            "{} runs the same command with {files}, and may not notice a server in another VM",
             vm.name
         ),
         step: format!("give another command; or blixard compose exec; or first: blixard stop {}", vm.name),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use blixard_api::application_spec::{ONE_OFF, Until, VolumeSpec};
-use blixard_api::share::INSTALL_VIRTIOFSD;
+use blixard_api::share::{INSTALL_VIRTIOFSD, ShareMount};
 use blixard_api::storage::named;
 use blixard_api::volume::NamedVolume;
 use blixard_manifest::wanted::Wanted;
@@ -79,6 +79,11 @@ pub async fn note_local(context: &Context, wanted: &Wanted, site: &Site) {
 pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolume>, Obstacle> {
     one_off::check_memory(wanted, site)?;
     let twin = one_off::twin(wanted, site);
+    let shares = wanted.services.iter().flat_map(|service| &service.attachments.shares);
+    let written = shares.filter(|share| !share.read_only).find_map(ShareMount::offered_path);
+    if let Some((vm, folder)) = twin.zip(written) {
+        return Err(one_off::second_server(vm, &folder));
+    }
     let (all, mut to_share) = (users(wanted, site), vec![]);
     let one_off = wanted.services.iter().filter(|service| service.spec.labels.contains_key(ONE_OFF));
     let is_one_off = one_off.clone().next().is_some();
@@ -98,7 +103,7 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
         if let Some(vm) = twin.filter(|_| users.writes && users.count == 1 && !is_asked)
             && of_one_off.contains(&name)
         {
-            return Err(one_off::second_server(vm, &name));
+            return Err(one_off::second_server(vm, &format!("the volume {name}")));
         }
         let cause = format!("the volume {name} has to be shared for {}", users.active.join(", "));
         let stored = site.volumes.get(&name).map_or(stated.get(&name), |volume| volume.storage.as_ref());

@@ -32,7 +32,7 @@ pub fn compose_up(w: &mut World) -> Option<()> {
         "healthcheck": {"test": "check"}});
     let mut file = json!({"name": shop, "services": {"db": db, "web": db}});
     file["services"]["web"]["depends_on"] = json!(["db"]);
-    file["services"]["db"]["volumes"] = json!(["./rows:/data"]);
+    file["services"]["db"]["volumes"] = json!(["./rows:/data:copy"]);
     w.cluster.write(&format!("{shop}.json"), file.to_string());
     deploy(w, project, &shop, &format!("compose -f {shop}.json up -d"), &services(&shop));
     Some(())
