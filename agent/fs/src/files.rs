@@ -7,12 +7,17 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard};
 
-use virtiofsd::filesystem::{Context, FileSystem, ZeroCopyWriter};
+use blixard_util::locks::ignore_poison;
+use virtiofsd::filesystem::{FileSystem, ZeroCopyWriter};
 use virtiofsd::fuse::Attr;
 use virtiofsd::oslib::ReadvFlags;
 use virtiofsd::passthrough::xattrmap::XattrMap;
 use virtiofsd::passthrough::{Config, MigrationOnError, PassthroughFs};
+
+use crate::owners::Owners;
+pub use crate::owners::daemon;
 
 /// Other attributes hold capabilities, access lists and labels, which the host would obey.
 const ONLY_USER_ATTRIBUTES: &str = ":ok:all:user.:user.::unsupported:all:::";
@@ -21,21 +26,24 @@ const ONLY_USER_ATTRIBUTES: &str = ":ok:all:user.:user.::unsupported:all:::";
 pub struct Files {
     /// It does what the guest asks with the daemon's rights.
     pub host: PassthroughFs,
+    /// Absent if the daemon is root, and files get the guest's ids.
+    owners: Option<Mutex<Owners>>,
 }
 
 /// The library shows the file of a handle only to the receiver of a read.
 struct Borrower(Option<File>);
 
 impl ZeroCopyWriter for Borrower {
-    fn read_from_file_at(&mut self, file: &File, _: usize, _: u64, _: Option<ReadvFlags>) -> io::Result<usize> {
+    fn read_from_file_at(
+        &mut self,
+        file: &File,
+        _: usize,
+        _: u64,
+        _: Option<ReadvFlags>,
+    ) -> io::Result<usize> {
         self.0 = Some(file.try_clone()?);
         Ok(0)
     }
-}
-
-/// With these ids, the library keeps the daemon's own.
-pub fn daemon() -> Context {
-    Context { uid: 0.into(), gid: 0.into(), pid: 0 }
 }
 
 /// A path that leads to an open file, also after it was moved. Reading it as a link gives the file's place
@@ -46,7 +54,7 @@ pub fn link_to(file: impl AsFd) -> PathBuf {
 
 impl Files {
     /// Nodes and handles together use at most so many `descriptors`.
-    pub fn new(descriptors: u64) -> io::Result<Self> {
+    pub fn new(descriptors: u64, owners: Option<Owners>) -> io::Result<Self> {
         let attributes = XattrMap::try_from(ONLY_USER_ATTRIBUTES);
         let config = Config {
             proc_sfd_rawfd: Some(File::open(".")?),
@@ -59,12 +67,21 @@ impl Files {
             migration_on_error: MigrationOnError::GuestError,
             ..Config::default()
         };
-        Ok(Self { host: PassthroughFs::new(config)? })
+        Ok(Self { host: PassthroughFs::new(config)?, owners: owners.map(Mutex::new) })
     }
 
-    /// What the host says about a node now.
+    pub fn owners(&self) -> Option<MutexGuard<'_, Owners>> {
+        self.owners.as_ref().map(|owners| ignore_poison(owners.lock()))
+    }
+
+    /// Turns the host's attributes of a node into the guest's.
+    pub fn for_guest(&self, node: u64, host: Attr) -> Attr {
+        self.owners().map_or(host, |mut owners| owners.show(&self.host, node, host))
+    }
+
+    /// The attributes of a node now, as the guest sees them.
     pub fn attributes(&self, node: u64) -> io::Result<Attr> {
-        Ok(self.host.getattr(daemon(), node, None)?.0)
+        Ok(self.for_guest(node, self.host.getattr(daemon(), node, None)?.0))
     }
 
     /// Another descriptor for the open file description of a handle.

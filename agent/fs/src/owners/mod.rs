@@ -1,0 +1,178 @@
+//! Owners in the folder of an ordinary user. All new files belong to that user, who cannot give them away. So
+//! the guest's owner and mode are stored in an extended attribute.
+
+mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CStr;
+use std::io;
+
+use libc::{ENODATA, EOPNOTSUPP, EPERM, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID, S_ISUID};
+use virtiofsd::filesystem::{Context, FileSystem, GetxattrReply, SetxattrFlags};
+use virtiofsd::fuse::{Attr, SetattrIn, SetattrValid};
+use virtiofsd::passthrough::PassthroughFs;
+use virtiofsd::soft_idmap::Id;
+
+pub use record::on_host;
+use record::{Owner, PERMISSIONS, Record};
+
+/// The name of the attribute. No guest can read or set it.
+pub const ATTRIBUTE: &CStr = c"user.blixard.owner";
+const RECORD_BYTES_MAX: u32 = 64;
+const REMEMBERED_MAX: usize = 65_536;
+
+/// Records of files that can have no attribute: links, pipes, sockets, and all on some file systems. The key
+/// is the number of the inode.
+pub type Remembered = BTreeMap<u64, Record>;
+
+/// The owners that one guest sees.
+pub struct Owners {
+    user: u32,
+    pub remembered: Remembered,
+    /// The nodes that were last shown with a set-uid or set-gid bit, which a write must remove.
+    privileged: BTreeSet<u64>,
+}
+
+/// With these ids, the library keeps the daemon's own.
+pub fn daemon() -> Context {
+    Context { uid: 0.into(), gid: 0.into(), pid: 0 }
+}
+
+fn attributes(files: &PassthroughFs, node: u64) -> io::Result<Attr> {
+    Ok(files.getattr(daemon(), node, None)?.0)
+}
+
+fn is(error: &io::Error, number: i32) -> bool {
+    error.raw_os_error() == Some(number)
+}
+
+fn takes_attributes(file: &Attr) -> io::Result<()> {
+    match file.mode & S_IFMT {
+        S_IFREG | S_IFDIR => Ok(()),
+        _ => Err(io::Error::from_raw_os_error(EOPNOTSUPP)),
+    }
+}
+
+impl Owners {
+    pub fn new(user: u32) -> Self {
+        Self { user, remembered: Remembered::new(), privileged: BTreeSet::new() }
+    }
+
+    /// Turns the host's attributes of a node into the guest's.
+    pub fn show(&mut self, files: &PassthroughFs, node: u64, host: Attr) -> Attr {
+        let Owner { uid, gid, mode } = self.owner(files, node, &host);
+        if host.mode & S_IFMT == S_IFREG && mode & (S_ISUID | S_ISGID) != 0 {
+            self.privileged.insert(node);
+        }
+        Attr { uid: uid.into(), gid: gid.into(), mode: host.mode & S_IFMT | mode, ..host }
+    }
+
+    /// The guest may no longer know this node. If it does, it asks for the attributes before it writes.
+    pub fn forget(&mut self, node: u64) {
+        self.privileged.remove(&node);
+    }
+
+    /// Without a record, the guest sees the host's ids, as a container does.
+    fn owner(&self, files: &PassthroughFs, node: u64, host: &Attr) -> Owner {
+        let real = Owner::of(host);
+        // The guest has only the user's rights to other files, whatever their records say.
+        if real.uid != self.user {
+            return real;
+        }
+        let read = || files.getxattr(daemon(), node, ATTRIBUTE, RECORD_BYTES_MAX);
+        let record = match takes_attributes(host).and_then(|()| read()) {
+            Ok(GetxattrReply::Value(bytes)) => Record::parse(&bytes),
+            Err(error) if is(&error, EOPNOTSUPP) => self.remembered.get(&host.ino).copied(),
+            _ => None,
+        };
+        record.map_or(real, |record| record.shown(real.mode))
+    }
+
+    /// Gives a new `node` in the folder `parent` to its creator. `mode` is what the guest has asked for.
+    pub fn created(
+        &mut self,
+        files: &PassthroughFs,
+        by: Context,
+        parent: u64,
+        node: u64,
+        mode: u32,
+    ) -> io::Result<()> {
+        let folder = self.owner(files, parent, &attributes(files, parent)?);
+        let guest = Owner { uid: by.uid.into_inner(), gid: by.gid.into_inner(), mode }.inheriting(folder);
+        self.store(files, node, &attributes(files, node)?, guest, true)
+    }
+
+    /// Removes the set-uid and set-gid bits, because the guest changes the content.
+    pub fn revoke(&mut self, files: &PassthroughFs, node: u64) -> io::Result<()> {
+        if !self.privileged.remove(&node) {
+            return Ok(());
+        }
+        self.change(files, node, &SetattrIn::default(), SetattrValid::KILL_SUIDGID)
+    }
+
+    /// Does the part of a change that concerns owner and mode, and leaves the rest to the caller.
+    pub fn change(
+        &mut self,
+        files: &PassthroughFs,
+        node: u64,
+        to: &SetattrIn,
+        valid: SetattrValid,
+    ) -> io::Result<()> {
+        let is_asked = valid.intersects(Self::PARTS);
+        if !is_asked && !valid.contains(SetattrValid::KILL_SUIDGID) {
+            return Ok(());
+        }
+        let host = attributes(files, node)?;
+        let before = self.owner(files, node, &host);
+        let after = before.changed(to, valid);
+        if !is_asked && (after == before || host.uid.into_inner() != self.user) {
+            return Ok(());
+        }
+        // In both calls the host checks that the file is the user's, and notes the time of the change.
+        let kind = host.mode & S_IFMT;
+        let part = if kind == S_IFLNK || after == before { SetattrValid::UID } else { SetattrValid::MODE };
+        let real =
+            SetattrIn { uid: self.user.into(), mode: on_host(kind | after.mode), ..SetattrIn::default() };
+        let (host, _) = files.setattr(daemon(), node, real, None, part)?;
+        // An owner that is lost with the VM would make a database unreadable at the next start.
+        let may_be_lost =
+            (after.uid, after.gid) == (before.uid, before.gid) || takes_attributes(&host).is_err();
+        self.store(files, node, &host, after, may_be_lost)
+    }
+
+    /// The parts of a change that [`Self::change`] makes.
+    pub const PARTS: SetattrValid = SetattrValid::MODE.union(SetattrValid::UID).union(SetattrValid::GID);
+
+    fn store(
+        &mut self,
+        files: &PassthroughFs,
+        node: u64,
+        host: &Attr,
+        guest: Owner,
+        may_be_lost: bool,
+    ) -> io::Result<()> {
+        let record = Record { guest, host_mode: host.mode & PERMISSIONS };
+        if self.owner(files, node, host) == guest {
+            return Ok(());
+        }
+        let write = || {
+            if guest == Owner::of(host) {
+                return files.removexattr(daemon(), node, ATTRIBUTE);
+            }
+            let text = record.to_string();
+            files.setxattr(daemon(), node, ATTRIBUTE, text.as_bytes(), 0, SetxattrFlags::empty())
+        };
+        match takes_attributes(host).and_then(|()| write()) {
+            Err(error) if is(&error, ENODATA) => Ok(()),
+            Err(error) if is(&error, EOPNOTSUPP) && may_be_lost => {
+                if self.remembered.len() >= REMEMBERED_MAX {
+                    self.remembered.pop_first();
+                }
+                self.remembered.insert(host.ino, record);
+                Ok(())
+            }
+            Err(error) if is(&error, EOPNOTSUPP) => Err(io::Error::from_raw_os_error(EPERM)),
+            result => result,
+        }
+    }
+}
