@@ -15,7 +15,7 @@ help: ## show this text, with the minutes that each target took here the last ti
 .PHONY: packaged-programs
 packaged-programs: prerequisites-build
 	$(CARGO) build --release -p blixard-bundle -p blixard-cli -p blixard-agent -p blixard-netd -p blixard-backup \
-		-p blixard-rbd
+		-p blixard-rbd -p blixard-fs
 	sh nix/link-bundle.sh $(RELEASE)
 # In one build with the others, iroh would turn on features of the libraries that they share.
 	$(CARGO) build --release -p blixard-link

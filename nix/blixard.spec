@@ -11,7 +11,7 @@ Requires: e2fsprogs, systemd >= 252, shadow-utils, util-linux, gawk, findutils
 Requires(post): coreutils, gawk, grep, sed, shadow-utils, systemd >= 252
 Requires(preun): coreutils, findutils, grep, nftables, systemd >= 252
 Requires(postun): coreutils, systemd >= 252
-Recommends: ca-certificates, tzdata, virtiofsd
+Recommends: ca-certificates, tzdata
 Suggests: ceph-common
 # The programs are static.
 AutoReqProv: no

@@ -82,12 +82,11 @@ in
   };
 
   config = lib.mkIf cfg.enable {
-    # The agent looks for mkfs.ext4 and virtiofsd among the programs of the system.
+    # The agent looks for mkfs.ext4 among the programs of the system.
     environment.systemPackages = [
       cfg.package
       pkgs.e2fsprogs
       pkgs.nftables
-      pkgs.virtiofsd
     ];
 
     systemd.packages = [ cfg.package ];

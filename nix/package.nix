@@ -11,6 +11,7 @@ let
     "node"
     "agent"
     "backup"
+    "fs"
     "names"
     "netd"
     "rbd"

@@ -57,7 +57,7 @@ Architecture: amd64
 Maintainer: Blixard <blixard@localhost>
 Installed-Size: $size
 Depends: nftables (>= 1.0.6), e2fsprogs, passwd, systemd (>= 252), init-system-helpers (>= 1.54), util-linux
-Recommends: ca-certificates, dmsetup, tzdata, virtiofsd
+Recommends: ca-certificates, dmsetup, tzdata
 Suggests: ceph-common
 Section: admin
 Priority: optional

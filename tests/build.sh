@@ -8,7 +8,7 @@
 # builds nothing twice.
 set -eu
 cd "$(dirname "$0")/.."
-names="blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node blixard-vmm blixard-rig"
+names="blixard blixard-agent blixard-fs blixard-init blixard-names blixard-netd blixard-node blixard-vmm blixard-rig"
 if [ "${1:-}" = --first-vm ]; then
     shift
 else

@@ -6,7 +6,7 @@ use blixard_agent_api::held;
 use blixard_daemon::log::LogSettings;
 use blixard_daemon::{Loaded, Problems, Program, Reading};
 use clap::Args;
-use nix::unistd::User;
+use nix::unistd::{Group, User};
 use serde::Deserialize;
 
 use crate::passthrough::offer::{self, Offer};
@@ -64,10 +64,16 @@ pub struct Settings {
     /// Program that becomes PID 1 of guests [default: blixard-init beside this program]
     #[arg(long, value_name = "FILE")]
     pub init: Option<PathBuf>,
-    /// Program that serves shares and shared volumes [default: virtiofsd in /usr/libexec, /usr/lib, /usr/bin
-    /// or /usr/local/bin]
+    /// Program that serves folders of the host and shared volumes [default: blixard-fs beside this program]
+    #[arg(long, value_name = "FILE")]
+    pub fs: Option<PathBuf>,
+    /// Has no effect any more
     #[arg(long, value_name = "FILE")]
     pub virtiofsd: Option<PathBuf>,
+    /// Name or number of the group whose members may offer their folders to VMs [default: that of the node's
+    /// user]
+    #[arg(long, value_name = "GROUP")]
+    pub offer_group: Option<String>,
     /// Folder in which `blixard share add` declares shares [default: /etc/blixard/shares]
     #[arg(long, value_name = "DIR")]
     pub shares: Option<PathBuf>,
@@ -136,8 +142,10 @@ pub struct Config {
     pub vmm: PathBuf,
     /// Program that becomes PID 1 of guests.
     pub init: PathBuf,
-    /// Program that serves shares; `None`: it is in one of the usual places.
-    pub virtiofsd: Option<PathBuf>,
+    /// Program that serves folders of the host and shared volumes.
+    pub fs: PathBuf,
+    /// Group of the socket for offers.
+    pub offer_gid: u32,
     /// Folder with the declarations of shares.
     pub shares: PathBuf,
     /// The PCI devices that VMs can get.
@@ -174,6 +182,14 @@ fn uid_of(name: &str, reading: &mut Reading) -> u32 {
     };
     reading.wrong("node_user", name, &reason, "a user of this host");
     0
+}
+
+fn gid_of(group: &str, reading: &mut Reading) -> u32 {
+    let found = group.parse().ok().or_else(|| Some(Group::from_name(group).ok()??.gid.as_raw()));
+    found.unwrap_or_else(|| {
+        reading.wrong("offer_group", group, "there is no such group", "a group of this host");
+        0
+    })
 }
 
 impl Config {
@@ -224,7 +240,11 @@ impl Config {
                 .unwrap_or_else(|| Path::new("/run/blixard-node").join(held::FILE)),
             vmm: settings.vmm.or(from_file.vmm).unwrap_or_else(|| beside("blixard-vmm")),
             init: settings.init.or(from_file.init).unwrap_or_else(|| beside("blixard-init")),
-            virtiofsd: settings.virtiofsd.or(from_file.virtiofsd),
+            fs: settings.fs.or(from_file.fs).unwrap_or_else(|| beside("blixard-fs")),
+            offer_gid: match settings.offer_group.or(from_file.offer_group) {
+                Some(group) => gid_of(&group, &mut reading),
+                None => User::from_uid(node_uid.into()).ok().flatten().map_or(0, |user| user.gid.as_raw()),
+            },
             shares: settings
                 .shares
                 .or(from_file.shares)
@@ -252,7 +272,7 @@ impl Config {
         let paths = [
             ("state", Some(&self.state)),
             ("pool", self.pool.as_ref()),
-            ("virtiofsd", self.virtiofsd.as_ref()),
+            ("fs", Some(&self.fs)),
             ("run", Some(&self.run)),
             ("cgroup", self.cgroup.as_ref()),
         ];

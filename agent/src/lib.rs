@@ -48,7 +48,7 @@
 //! * `store`, [`disk`], `copy`, `holes`: images and other content; the disks of VMs and volumes
 //! * `named`: named volumes, which outlive their VMs; `vm_disks`: which disks a VM has
 //! * `tracking`: which segments of a volume have changed since a backup; `histories`: stores that
-//! * [`share`]: serves folders of the host and shared volumes with virtiofsd
+//! * [`share`]: serves folders of the host and shared volumes with `blixard-fs`
 //! * [`passthrough`]: PCI devices of the host that VMs get
 //! * [`content_check`]: finds content that the disk has damaged
 //! * `kept`: kept disks, whose VMs have left this host

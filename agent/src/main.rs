@@ -14,7 +14,7 @@ use blixard_agent::error::sentence;
 use blixard_agent::guard::Guard;
 use blixard_agent::host::Host;
 use blixard_agent::plan_file::StoredPlan;
-use blixard_agent::server::Server;
+use blixard_agent::server::{Server, offers};
 use blixard_agent::share::{archive, helper};
 use blixard_agent::terms::Terms;
 use blixard_agent::{
@@ -22,7 +22,7 @@ use blixard_agent::{
     reconcile, system, upgrade, vmm_link,
 };
 use blixard_agent_api::request::FindingState;
-use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
+use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, offer, reserve};
 use blixard_daemon::{Problems, log, runs};
 use blixard_ipc::{Listener, passed_listener};
 use clap::{Parser, Subcommand};
@@ -154,8 +154,9 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     // Only after both locks: this replaces the socket at our path, which another agent may be using.
     let listener = match listener {
         Some(listener) => listener,
-        None => own_listener(&config)?,
+        None => own_listener(&config.run.join(SOCKET), 0o600, Some(config.node_uid), None)?,
     };
+    let for_users = own_listener(&config.run.join(offer::SOCKET), 0o660, None, Some(config.offer_gid))?;
     privileges::reduce().map_err(|e| format!("cannot give up capabilities: {e}"))?;
     // SIGHUP must be blocked before any thread starts. So an early reload waits until the host is open.
     let opened = Arc::new(OnceLock::<Arc<Host>>::new());
@@ -219,6 +220,8 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     spawn("damage", move || damage::run(&repairing))?;
     let watching_idle = Arc::clone(&host);
     spawn("sleep", move || blixard_agent::sleep::run(&watching_idle))?;
+    let offered_to = Arc::clone(&host);
+    spawn("offers", move || offers::serve(&offered_to, &for_users).map_err(|e| sentence(&e)))?;
     notify_ready();
     tracing::info!(node_uid = host.config.node_uid, "serving");
     Server::new(host).serve(&listener).map_err(|e| sentence(&e))
@@ -370,13 +373,11 @@ fn lock_exclusively(file: File, path: &Path, in_use: impl Fn() -> String) -> Res
     }
 }
 
-fn own_listener(config: &Config) -> Result<Listener, String> {
-    let path = config.run.join(SOCKET);
+fn own_listener(path: &Path, mode: u32, user: Option<u32>, group: Option<u32>) -> Result<Listener, String> {
     // We hold the lock, so an existing socket belongs to a dead agent.
-    durable::remove_file(&path).map_err(|e| format!("cannot remove {}: {e}", path.display()))?;
-    let listener = Listener::bind(&path, 0o600).map_err(|e| sentence(&e))?;
-    let owner = Some(nix::unistd::Uid::from_raw(config.node_uid));
-    nix::unistd::chown(&path, owner, None)
+    durable::remove_file(path).map_err(|e| format!("cannot remove {}: {e}", path.display()))?;
+    let listener = Listener::bind(path, mode).map_err(|e| sentence(&e))?;
+    std::os::unix::fs::chown(path, user, group)
         .map_err(|e| format!("cannot change the owner of {}: {e}", path.display()))?;
     Ok(listener)
 }

@@ -161,6 +161,9 @@ pub struct Streamed {
     pub salt: [u8; 16],
     /// The guest has files open in a share or shared volume.
     pub has_open_files: bool,
+    /// The guest sends its file locks to the host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_locks: bool,
 }
 
 /// Identifies a process even after its number has been used again.

@@ -16,6 +16,7 @@ use crate::host::moments::Contact;
 use crate::permits::Permits;
 use crate::{lease, shutdown};
 
+pub mod offers;
 mod plans;
 mod requests;
 

@@ -23,6 +23,11 @@ make_tree() {
     else
         echo "warning: $1 has no blixard-backup, which backup targets need; make release builds it" >&2
     fi
+    if [ -e "$1/blixard-fs" ]; then
+        cp "$1/blixard-fs" "$2$libexec/"
+    else
+        echo "warning: $1 has no blixard-fs, which shared folders and volumes need; make release builds it" >&2
+    fi
     for program in blixard-link blixard-rbd; do [ ! -e "$1/$program" ] || cp "$1/$program" "$2$libexec/"; done
     if [ -e "$1/blixard-witness" ]; then
         cp "$1/blixard-witness" "$2$libexec/"

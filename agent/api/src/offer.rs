@@ -11,12 +11,15 @@ use std::time::{Duration, Instant};
 
 use blixard_ipc::{Connection, IpcError};
 use blixard_project::ProjectName;
+use blixard_util::hex;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 /// Name of the socket in the agent's run folder.
 pub const SOCKET: &str = "folders.sock";
+const ID_PREFIX: &str = "folder-";
 /// Longest time for a call. The agent tries to serve the folder before it replies.
 const CALL_TIME_MAX: Duration = Duration::from_secs(90);
 
@@ -36,7 +39,7 @@ pub struct Offer {
 /// An offer that the agent has recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
-    /// Has the form of a share's name. The same user gets the same id for the same [`Offer`].
+    /// See [`Offer::id`].
     pub id: String,
     /// The caller, as the host knows it.
     pub user: u32,
@@ -59,7 +62,20 @@ pub enum OfferError {
     Refused(String),
 }
 
+/// Whether a text has the form of an [id](Offer::id).
+pub fn is_id(text: &str) -> bool {
+    text.strip_prefix(ID_PREFIX).and_then(hex::parse::<16>).is_some()
+}
+
 impl Offer {
+    /// Its id if this user makes it, in the form of a share's name. It is no secret: a plan must also name
+    /// the user, whom the node has checked.
+    pub fn id(&self, user: u32) -> String {
+        let Self { project, path, read_only } = self;
+        let digest = Sha256::digest(format!("{user} {read_only} {} {project}{path}", project.len()));
+        format!("{ID_PREFIX}{}", hex::of(digest.get(..16).unwrap_or_default()))
+    }
+
     /// Sends it to the agent that listens at `socket`. The call blocks.
     ///
     /// # Errors

@@ -28,6 +28,7 @@ fn consequence(missing: Capability) -> (FindingState, &'static str) {
                 VMs with devices do not start";
             (Warning, text)
         }
+        Capability::CAP_SETFCAP => (Warning, "users cannot mount their folders"),
         Capability::CAP_KILL => (Warning, "it cannot send a signal to a VMM that hangs"),
         Capability::CAP_DAC_OVERRIDE => {
             (Warning, "it may be unable to reach netd, which gives VMs their nics")

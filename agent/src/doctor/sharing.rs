@@ -1,11 +1,11 @@
-//! Whether the host can serve shares and shared volumes.
+//! Whether the host can serve folders and shared volumes.
 
 use std::cmp::Reverse;
 use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::Finding;
@@ -15,7 +15,7 @@ use blixard_vmm_api::share::Share;
 use super::finding;
 use super::scratch::Scratch;
 use crate::config::Config;
-use crate::share::daemon::{self, Served};
+use crate::share::daemon::{self, Owners, Served};
 use crate::share::{declared, tree};
 
 /// After this time no further share is tried. A host may have a thousand.
@@ -33,7 +33,7 @@ pub fn sharing(config: &Config) -> Vec<Finding> {
         findings.push(finding("shares", FindingState::Warning, problems.join("; "), Some(fix)));
     }
     // Only root can start a daemon.
-    if let Some(program) = declared::program(config).filter(|_| nix::unistd::geteuid().is_root()) {
+    if sharing.has_virtiofsd && nix::unistd::geteuid().is_root() {
         let mut shares = sharing.shares;
         shares.retain(|share| is_folder(Path::new(&share.path)));
         // `share add` relies on the finding for the newest one.
@@ -41,14 +41,14 @@ pub fn sharing(config: &Config) -> Vec<Finding> {
         shares.sort_by_cached_key(|it| Reverse(file(it).metadata().and_then(|it| it.modified()).ok()));
         let began = Instant::now();
         let in_time = shares.iter().take_while(|_| began.elapsed() < TRIALS_TIME);
-        findings.extend(in_time.map(|share| tried(program, share)));
+        findings.extend(in_time.map(|share| tried(&config.fs, share)));
     }
     findings
 }
 
 fn tried(program: &Path, share: &Share) -> Finding {
     let check = format!("share {}", share.name);
-    match serve(program, &share.path, (share.uid, share.gid)) {
+    match serve(program, Path::new(&share.path), Owners::Declared(share.uid, share.gid)) {
         Ok(()) => finding(&check, FindingState::Ok, "can be served", None),
         Err(error) => {
             let fix = "repair that, or remove the share: sudo blixard share rm NAME";
@@ -57,31 +57,25 @@ fn tried(program: &Path, share: &Share) -> Finding {
     }
 }
 
-/// Starts a daemon as for a VM, and ends it. It only reads, because VMs may write to a folder below one that
-/// they cannot change.
-fn serve(program: &Path, folder: &str, owner: (u32, u32)) -> io::Result<()> {
-    let parts = vec![(String::new(), true)];
-    let served = Served { tree: tree::of_folder(folder)?, read_only: true, owner: Some(owner), parts };
-    daemon::start(program, &served, &Scratch::new()?.0, false, |_| Ok(())).map(drop)
+/// The daemon only reads, because VMs may write to a folder below one that they cannot change.
+fn serve(program: &Path, folder: &Path, owners: Owners) -> io::Result<()> {
+    let (tree, parts) = (tree::of(tree::open(folder)?.as_fd())?, vec![(String::new(), true)]);
+    daemon::try_out(program, &Served { tree, read_only: true, owners, parts }, &Scratch::new()?.0)
 }
 
 fn serve_empty_folder(program: &Path) -> io::Result<()> {
     let empty = Scratch::new()?;
     fs::set_permissions(&empty.0, Permissions::from_mode(0o755))?;
-    serve(program, &empty.0.canonicalize()?.to_string_lossy(), (0, 0))
+    serve(program, &empty.0.canonicalize()?, Owners::Declared(0, 0))
 }
 
 fn program(config: &Config) -> Finding {
-    let check = "virtiofsd";
+    let (check, path) = ("file sharing", config.fs.as_path());
     let warning = |found: &str, fix: &str| finding(check, FindingState::Warning, found, Some(fix));
-    let Some(path) = declared::program(config) else {
-        let found = "missing: VMs cannot share volumes, or folders of this host";
-        return warning(found, "install the package virtiofsd, version 1.10 or later");
-    };
-    let printed = Command::new(path).arg("--version").env_clear().output();
-    if !printed.is_ok_and(|output| is_new_enough(&String::from_utf8_lossy(&output.stdout))) {
-        let found = format!("{} is too old, or does not run", path.display());
-        return warning(&found, "install virtiofsd 1.10 or later in its place");
+    if !path.is_file() {
+        let found =
+            format!("{} is missing: VMs cannot share volumes, or folders of this host", path.display());
+        return warning(&found, daemon::FIX);
     }
     if !fs::read_to_string("/proc/sys/user/max_user_namespaces").is_ok_and(|most| most.trim() != "0") {
         let fix = "set user.max_user_namespaces = 10000 in a file in /etc/sysctl.d, and run sysctl --system";
@@ -98,21 +92,4 @@ fn program(config: &Config) -> Finding {
         }
     }
     finding(check, FindingState::Ok, path.display().to_string(), None)
-}
-
-/// Reads the output of `--version`. The older program of QEMU prints its number after the word `version`.
-fn is_new_enough(printed: &str) -> bool {
-    let word = printed.split_whitespace().find(|word| !matches!(*word, "virtiofsd" | "backend"));
-    word.unwrap_or_default().split('.').map_while(|part| part.parse::<u32>().ok()).ge([1, 10])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_of_virtiofsd_before_1_10_are_too_old() {
-        assert!(["virtiofsd backend 1.10.0", "virtiofsd 1.14.0-dev\n"].into_iter().all(is_new_enough));
-        assert!(!["virtiofsd backend 1.7.2", "virtiofsd version 7.2.0", ""].into_iter().any(is_new_enough));
-    }
 }

@@ -90,7 +90,7 @@ fn from_snapshot(host: &Host, mut plan: Arc<VmPlan>) -> Result<(), Failure> {
 
 fn from_stream(host: &Host, plan: &VmPlan, streamed: &Streamed) -> Result<(), Failure> {
     let mut waking = Waking::open(host, plan, streamed).map_err(unreadable)?;
-    let file_systems = waking.start_daemons(host, plan)?;
+    let file_systems = waking.start_daemons(host, plan, streamed)?;
     let (ours, theirs) = UnixStream::pair().map_err(|error| Failure::temporary(&error))?;
     launch(host, plan, Origin::Stream, vec![theirs.into()], file_systems)?;
     let sent = waking.send_vm(&ours, suspending::deadline_for(plan));

@@ -1,9 +1,9 @@
 //! Saves and restores the memory of a VM with secrets or virtio-fs. A VMM cannot map such memory from a file:
-//! secrets must be encrypted, and virtiofsd needs shared memory. So the VMM sends the paused VM as it does
+//! secrets must be encrypted, and `blixard-fs` needs shared memory. So the VMM sends the paused VM as it does
 //! for a move, and the agent stores that stream without reading it.
 //!
-//! The memory file has a section with the state of each virtiofsd, and then one with the stream. The state
-//! file lists the [`OpenFiles`] of each virtiofsd as JSON.
+//! The memory file has a section with the state of each daemon, and then one with the stream. The state
+//! file lists the [`OpenFiles`] of each daemon as JSON.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -28,6 +28,7 @@ use crate::saved::chunks::{CHUNK_BYTES, ChunkReader, ChunkWriter, Cipher};
 use crate::share::devices::{self, Source};
 use crate::share::open_files::OpenFiles;
 use crate::share::state;
+use crate::upgrade::local_locks;
 use crate::vmm_call::VmmCall;
 use crate::{durable, saved, system};
 
@@ -76,8 +77,15 @@ impl Saving<'_> {
         let cancelled = self.ask(&Request::Migrate(Migrate::Cancel), None, Instant::now() + REPLY_TIME_MAX);
         let is_complete = sent?;
         let has_open_files = !open.iter().all(OpenFiles::is_empty);
+        let shares_locks =
+            !open.is_empty() && !local_locks::is_marked(&self.host.config.sockets_of(self.plan.vm));
         cancelled.map(|_| {
-            is_complete.then(|| Streamed { key: key.map(|it| it.name.clone()), salt, has_open_files })
+            is_complete.then(|| Streamed {
+                key: key.map(|it| it.name.clone()),
+                salt,
+                has_open_files,
+                shares_locks,
+            })
         })
     }
 
@@ -182,7 +190,7 @@ fn ask(
 fn flush(daemon: i32, source: &Source<'_>) -> io::Result<()> {
     let writable: Vec<String> = match source {
         Source::Volume(mount) => (!mount.read_only).then(|| ".".into()).into_iter().collect(),
-        Source::Share(_, parts) => {
+        Source::Share(.., parts) => {
             (0..).zip(parts).filter(|(_, it)| !it.read_only).map(|(at, _): (u32, _)| at.to_string()).collect()
         }
     };
@@ -211,7 +219,12 @@ impl Waking {
 
     /// Starts the VM's daemons with their states, and returns the connections for the VMM. This comes before
     /// the launch, because the next agent would resume any VMM that it finds.
-    pub fn start_daemons(&mut self, host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
+    pub fn start_daemons(
+        &mut self,
+        host: &Host,
+        plan: &VmPlan,
+        streamed: &Streamed,
+    ) -> Result<Vec<OwnedFd>, Failure> {
         let wrong =
             |error: io::Error| Failure::new(format!("cannot restore its shared files: {error}"), false);
         let [state, _] = saved::paths(&host.config, plan.vm);
@@ -223,7 +236,7 @@ impl Waking {
         }
         let mut connections = Vec::new();
         for ((connection, open), (_, source)) in
-            serving::start_daemons(host, plan, true)?.into_iter().zip(open).zip(planned)
+            serving::start_daemons(host, plan, !streamed.shares_locks)?.into_iter().zip(open).zip(planned)
         {
             let connection = UnixStream::from(connection);
             let pid = state::load(&connection, |to| self.send_section(to, None)).map_err(wrong)?;

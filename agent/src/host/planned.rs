@@ -92,11 +92,11 @@ impl Core {
             Some(new) => self.planned.insert(vm, Arc::clone(new)),
             None => self.planned.remove(&vm),
         };
-        let update_set = |set: &mut BTreeSet<VmId>, condition: fn(&VmPlan) -> bool| {
-            if new.as_deref().is_some_and(condition) { set.insert(vm) } else { set.remove(&vm) }
-        };
-        update_set(&mut self.with_virtiofsd, VmPlan::needs_virtiofsd);
-        update_set(&mut self.with_idle_time, |plan| plan.idle_suspend_ms.is_some());
+        if new.as_ref().is_some_and(|plan| plan.idle_suspend_ms.is_some()) {
+            self.with_idle_time.insert(vm);
+        } else {
+            self.with_idle_time.remove(&vm);
+        }
         for blob in new.iter().flat_map(|new| new.blobs()) {
             *self.content_users.entry(blob).or_default() += 1;
         }

@@ -1,18 +1,19 @@
-//! Polls the parts of the report that have no event: shares, devices, refused databases and full disks.
+//! Polls the parts of the report that have no event: shares, devices and full disks.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_agent_api::reserve;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use super::{FULL_DISK, Host};
-use crate::share::{daemon, declared};
-use crate::vm::Vm;
+use crate::share::{declared, offers};
 
 /// Time between two checks. Neither the folder nor the program need exist, so they cannot be watched.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Time between two cleanings of the offers.
+const CLEANING_PAUSE: Duration = Duration::from_hours(1);
 
 impl Host {
     /// Reports whether the agent can write its records only with its reserve.
@@ -23,17 +24,10 @@ impl Host {
         self.problem(FULL_DISK, problem);
     }
 
-    /// Only the first one of each start counts, because the cluster replicates it.
-    fn note_refused_databases(&self) {
-        let vms = self.core().with_virtiofsd.clone();
-        for vm in vms {
-            let has_none = |it: &Vm| it.vmm.is_running() && it.start.refused_database.is_none();
-            let is_wanted = self.core().vms.get(&vm).is_some_and(|it| has_none(it));
-            if is_wanted && let Some(name) = daemon::refused_database(&self.config.sockets_of(vm)) {
-                tracing::warn!(%vm, file = name, "a VM cannot write to a database that another one has open");
-                self.change_known(vm, |entry| entry.start.refused_database = Some(name));
-            }
-        }
+    /// Drops the offers of users that nothing has used for long.
+    pub fn clean_offers(&self) {
+        let plan = self.core().plan.clone();
+        offers::clean(&self.config.state, plan.as_deref());
     }
 
     /// What the host stores for each disk that is getting full, in steps of 256 MiB. A guest reports such a
@@ -53,9 +47,13 @@ impl Host {
     /// Reports changes until the agent ends.
     pub fn poll_for_report(&self) -> ! {
         let mut stored_before = vec![];
+        let mut cleans_at = Instant::now();
         loop {
+            if cleans_at <= Instant::now() {
+                self.clean_offers();
+                cleans_at = Instant::now() + CLEANING_PAUSE;
+            }
             thread::sleep(PAUSE);
-            self.note_refused_databases();
             self.note_full_disk();
             let (now, _) = declared::read(&self.config);
             let before = std::mem::replace(&mut *ignore_poison(self.sharing.lock()), now.clone());

@@ -38,8 +38,6 @@ pub struct Core {
     pub plan: Option<Arc<HostPlan>>,
     /// The VMs of the stored plan.
     pub planned: BTreeMap<VmId, Arc<VmPlan>>,
-    /// The planned VMs that need virtiofsd.
-    pub(super) with_virtiofsd: BTreeSet<VmId>,
     /// The planned VMs that sleep when they are idle.
     pub with_idle_time: BTreeSet<VmId>,
     /// The VMs that have reported a disk that is getting full. Polling drops entries that no longer apply.

@@ -114,7 +114,7 @@ pub struct Resources<'a> {
     pub working_set: Option<OwnedFd>,
     /// The volumes in the order of `disks::planned`, open for writing where the VM may write.
     pub volumes: Vec<OwnedFd>,
-    /// The connections to its virtiofsd processes, in the order of `devices::planned`.
+    /// The connections to its file daemons, in the order of `devices::planned`.
     pub file_systems: Vec<OwnedFd>,
     /// Its PCI devices, when the plan has any.
     pub devices: Option<Claim>,

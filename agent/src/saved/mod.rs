@@ -17,7 +17,7 @@ use crate::{durable, vm_disks};
 /// Largest state file of a VMM in bytes (`vmm/src/snapshot/README.md`).
 pub const STATE_BYTES_MAX: usize = 4 << 20;
 
-/// Room in a stream for the states of the VM and of its virtiofsd processes, in bytes.
+/// Room in a stream for the states of the VM and of its file daemons, in bytes.
 const STREAM_ROOM_BYTES: u64 = 128 << 20;
 
 /// Largest memory file of a VM that is saved as a stream, in bytes.

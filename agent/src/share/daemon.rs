@@ -1,4 +1,4 @@
-//! Starts one virtiofsd. It outlives the agent, and ends when its only connection is closed.
+//! Starts one `blixard-fs`. It outlives the agent, and ends when its only connection is closed.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -10,17 +10,30 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use super::account::Account;
 use super::{helper, ids, tree};
-use crate::{durable, guest_text};
+use crate::{durable, system};
 
+/// What the operator can do if the program is missing.
+pub const FIX: &str = "install blixard-fs beside blixard-agent, or name it with --fs";
 /// Longest wait for each answer of a new daemon.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 /// `VHOST_USER_GET_FEATURES` in version 1 of the protocol. It changes nothing, and its reply has 20 bytes.
 const GET_FEATURES: [u8; 12] = [1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
 /// How much of a failed daemon's output is reported, in bytes.
 const OUTPUT_BYTES_MAX: u64 = 1500;
-/// The file beside the sockets of a VM in which its supervisors name a refused database.
-const REFUSALS: &str = "refused-database";
+
+/// Whom the files belong to on the host.
+#[derive(Debug)]
+pub enum Owners {
+    /// A volume stores the ids of guests unchanged.
+    Guest,
+    /// User and group of a share. See [`ids::map`].
+    Declared(u32, u32),
+    /// The daemon has the rights of this user. It has a user namespace with the host's ids all the same: so
+    /// the user cannot trace it, and it cannot trace the user's programs.
+    Of(Account),
+}
 
 /// What a daemon serves.
 #[derive(Debug)]
@@ -28,46 +41,45 @@ pub struct Served {
     /// A mount that is attached nowhere.
     pub tree: OwnedFd,
     pub read_only: bool,
-    /// User and group of a share. A volume has none, and stores the ids of guests unchanged.
-    pub owner: Option<(u32, u32)>,
-    /// The subpaths of a share, and whether each is read-only.
+    pub owners: Owners,
+    /// The subpaths of a share or an offer, and whether each is read-only.
     pub parts: Vec<(String, bool)>,
 }
 
-/// Returns the connection for the VMM when the daemon answers on it. `sockets` is a folder of root. `limit`
-/// moves a process into the VM's cgroup. A daemon that `continues` is going to load a saved state.
+/// Returns the process id and the connection for the VMM when the daemon answers on it. `name` is its first
+/// argument, and `sockets` is a folder of root. `limit` moves a process into the VM's cgroup.
 ///
 /// # Errors
 /// The kind is `Unsupported` if the process has given a reason, which another attempt would not remove.
 pub fn start(
     program: &Path,
+    name: &str,
     served: &Served,
     sockets: &Path,
-    continues: bool,
     limit: impl FnOnce(i32) -> io::Result<()>,
-) -> io::Result<OwnedFd> {
-    let path = sockets.join("fs.sock");
-    durable::remove_file(&path)?;
+) -> io::Result<(i32, OwnedFd)> {
+    let path = sockets.join(format!("{:x}.fs", system::random().map_err(io::Error::other)? >> 32));
     let listener = UnixListener::bind(&path)?;
     let connection = UnixStream::connect(&path)?;
     durable::remove_file(&path)?;
+    let account = if let Owners::Of(account) = &served.owners { Some(account.clone()) } else { None };
+    let task =
+        helper::Task { program: program.into(), name: name.into(), account, parts: served.parts.clone() };
     let (link, mut command) = command(helper::NAME, served)?;
-    let word =
-        |(subpath, read_only): &(String, bool)| format!("{}:{subpath}", if *read_only { "ro" } else { "rw" });
-    let mut child = command
-        .arg(program)
-        .arg(std::path::absolute(sockets.join(REFUSALS))?)
-        .args(continues.then_some(helper::CONTINUES))
-        .args(served.parts.iter().map(word))
-        .stdin(OwnedFd::from(listener))
-        .spawn()?;
+    let mut child = command.arg(serde_json::to_string(&task)?).stdin(OwnedFd::from(listener)).spawn()?;
     drop(command);
-    let started = confine(child.id().cast_signed(), served, &link, limit).and_then(|()| greet(&connection));
+    let pid = child.id().cast_signed();
+    let started = confine(pid, served, &link, limit).and_then(|()| greet(&connection));
     if started.is_err() {
         let _ = child.kill();
     }
-    thread::Builder::new().name("virtiofsd".into()).spawn(move || child.wait())?;
-    started.map(|()| connection.into()).map_err(|error| reason(&link).unwrap_or(error))
+    thread::Builder::new().name(helper::DAEMON.into()).spawn(move || child.wait())?;
+    started.map(|()| (pid, connection.into())).map_err(|error| reason(&link).unwrap_or(error))
+}
+
+/// Starts a daemon as for a VM, and ends it.
+pub fn try_out(program: &Path, served: &Served, sockets: &Path) -> io::Result<()> {
+    start(program, "blixard-fs-trial", served, sockets, |_| Ok(())).map(drop)
 }
 
 /// The command for the agent's program as the helper `name`, and the socket to that helper. The socket
@@ -93,11 +105,16 @@ pub(super) fn confine(
     if first != [0] {
         return Err(reason(first.as_slice().chain(link)).unwrap_or_else(|| io::ErrorKind::InvalidData.into()));
     }
-    let (uid, gid) = served.owner.unwrap_or_default();
-    fs::write(format!("/proc/{pid}/uid_map"), ids::map(uid))?;
-    fs::write(format!("/proc/{pid}/gid_map"), ids::map(gid))?;
+    let (uid_map, gid_map) = match served.owners {
+        Owners::Guest => (ids::map(0), ids::map(0)),
+        Owners::Declared(uid, gid) => (ids::map(uid), ids::map(gid)),
+        Owners::Of(_) => (ids::unchanged("uid_map")?, ids::unchanged("gid_map")?),
+    };
+    fs::write(format!("/proc/{pid}/uid_map"), uid_map)?;
+    fs::write(format!("/proc/{pid}/gid_map"), gid_map)?;
     let users = File::open(format!("/proc/{pid}/ns/user"))?;
-    tree::restrict(served.tree.as_fd(), served.read_only, served.owner.is_none().then(|| users.as_fd()))?;
+    let mapped = matches!(served.owners, Owners::Guest).then(|| users.as_fd());
+    tree::restrict(served.tree.as_fd(), served.read_only, mapped)?;
     // Not earlier, because `is_daemon` must hold for it in the cgroup.
     limit(pid)?;
     link.write_all(&[0])
@@ -118,14 +135,7 @@ pub(super) fn reason(output: impl Read) -> Option<io::Error> {
     (!text.trim().is_empty()).then(|| io::Error::new(io::ErrorKind::Unsupported, text.trim()))
 }
 
-/// The name of a database that the VM with these sockets could not open since its start.
-pub fn refused_database(sockets: &Path) -> Option<String> {
-    let bytes = durable::read_bounded(&sockets.join(REFUSALS), 4096).ok()??;
-    String::from_utf8_lossy(&bytes).lines().next().map(guest_text::printable)
-}
-
-/// Whether a process in the cgroup of a VM is a daemon or its supervisor. The VMM is in the agent's user
-/// namespace.
+/// Whether a process in the cgroup of a VM is a daemon. The VMM is in the agent's user namespace.
 pub fn is_daemon(pid: i32) -> bool {
     fs::read(format!("/proc/{pid}/uid_map")).ok() != fs::read("/proc/self/uid_map").ok()
 }

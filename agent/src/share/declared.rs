@@ -1,4 +1,4 @@
-//! Finds virtiofsd and the shares that the operator has declared. Plans name shares, never their paths.
+//! Finds the shares that the operator has declared. Plans name shares, never their paths.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -9,25 +9,8 @@ use blixard_vmm_api::share::{SHARES_MAX, Share, Sharing};
 use crate::config::Config;
 use crate::durable;
 
-/// Where distributions and administrators install virtiofsd. The older program of QEMU has other options, so
-/// `/usr/lib/qemu` is not among them.
-const PROGRAMS: [&str; 5] = [
-    "/usr/libexec/virtiofsd",
-    "/usr/lib/virtiofsd",
-    "/usr/bin/virtiofsd",
-    "/usr/local/bin/virtiofsd",
-    "/run/current-system/sw/bin/virtiofsd",
-];
 /// Largest declaration in bytes.
 const FILE_BYTES_MAX: usize = 8192;
-
-/// The path of virtiofsd, if it is installed.
-pub fn program(config: &Config) -> Option<&Path> {
-    match config.virtiofsd.as_deref() {
-        Some(path) => path.is_file().then_some(path),
-        None => PROGRAMS.into_iter().map(Path::new).find(|path| path.is_file()),
-    }
-}
 
 /// What this host can share now, and what is wrong with the declarations that are left out.
 pub fn read(config: &Config) -> (Sharing, Vec<String>) {
@@ -42,7 +25,7 @@ pub fn read(config: &Config) -> (Sharing, Vec<String>) {
             Err(problem) => problems.push(format!("{} is ignored: {problem}", file.display())),
         }
     }
-    (Sharing { has_virtiofsd: program(config).is_some(), shares }, problems)
+    (Sharing { has_virtiofsd: config.fs.is_file(), shares }, problems)
 }
 
 fn read_one(file: &Path) -> Result<Share, String> {

@@ -17,21 +17,21 @@ const FILES_MIB: u64 = 192;
 #[derive(Debug)]
 pub enum Source<'a> {
     Volume(&'a MountPlan),
-    /// The name of a share, and its parts. The guest finds each under its index.
-    Share(&'a str, Vec<&'a SharePlan>),
+    /// The name of a share, the user if it is an offer, and its parts. The guest finds each under its index.
+    Share(&'a str, Option<u32>, Vec<&'a SharePlan>),
 }
 
 /// The devices with their tags, which also name the VMM's descriptors.
 pub fn planned(plan: &VmPlan) -> Vec<(String, Source<'_>)> {
-    let mut shares: BTreeMap<&str, Vec<&SharePlan>> = BTreeMap::new();
+    let mut shares: BTreeMap<(&str, Option<u32>), Vec<&SharePlan>> = BTreeMap::new();
     for part in &plan.shares {
-        shares.entry(&part.share).or_default().push(part);
+        shares.entry((&part.share, part.user)).or_default().push(part);
     }
-    let shares = shares.into_iter().enumerate();
+    let shares = shares.into_iter().map(|((name, user), parts)| Source::Share(name, user, parts));
     let volumes = vm_disks::mounts(plan).filter(|mount| mount.shared);
     volumes
         .map(|mount| (vm_disks::serial(mount.volume.untyped()), Source::Volume(mount)))
-        .chain(shares.map(|(number, (name, parts))| (format!("share-{number}"), Source::Share(name, parts))))
+        .chain(shares.enumerate().map(|(number, source)| (format!("share-{number}"), source)))
         .collect()
 }
 
@@ -39,7 +39,7 @@ pub fn planned(plan: &VmPlan) -> Vec<(String, Source<'_>)> {
 pub fn guest_parts(devices: &[(String, Source<'_>)]) -> Vec<SharePart> {
     let mut found = Vec::new();
     for (tag, source) in devices {
-        let Source::Share(_, parts) = source else { continue };
+        let Source::Share(.., parts) = source else { continue };
         found.extend(parts.iter().enumerate().map(|(index, part)| SharePart {
             tag: tag.clone(),
             subpath: Some(index.to_string()),

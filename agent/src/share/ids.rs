@@ -18,6 +18,20 @@ pub fn map(own: u32) -> String {
     ranges.map(|(guest, host, count)| format!("{guest} {host} {count}\n")).collect::<Vec<_>>().concat()
 }
 
+/// A map that changes no id. `file` is `uid_map` or `gid_map`. In a container the agent has only some ids.
+pub fn unchanged(file: &str) -> std::io::Result<String> {
+    // Root gets a line of its own, because daemons are known by a map that differs from the agent's.
+    let range = |line: &str| {
+        let numbers: Vec<u32> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        match numbers.as_slice() {
+            [0, _, count @ 2..] => format!("0 0 1\n1 1 {}\n", count - 1),
+            [first, _, count] => format!("{first} {first} {count}\n"),
+            _ => String::new(),
+        }
+    };
+    Ok(std::fs::read_to_string(format!("/proc/self/{file}"))?.lines().map(range).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

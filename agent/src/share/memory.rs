@@ -1,4 +1,4 @@
-//! The memory of a guest with shared files, which its virtiofsd processes map too.
+//! The memory of a guest with shared files, which its daemons map too.
 //!
 //! A memfd gets huge pages only if the operator has changed `shmem_enabled`, and with `advise` only where the
 //! VMM touches it first. A tmpfs has a setting of its own, so each such guest gets one.

@@ -1,4 +1,4 @@
-//! The files that a guest has open through its virtiofsd.
+//! The files that a guest has open through its `blixard-fs`.
 //!
 //! A daemon that continues for a suspended guest opens these files again by their paths. It reports a file
 //! that has gone only to the guest, and does not notice one that was replaced. So the agent compares both
@@ -7,14 +7,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use nix::sys::statfs::{PROC_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
 
-use super::databases;
 use crate::guest_text::printable;
 
 /// What the kernel appends to the path of a file without a name.
@@ -33,8 +32,7 @@ struct OpenFile {
     created: Option<Duration>,
     /// Size and time of modification.
     content: (u64, i64, i64),
-    /// It is a database, and the daemon has [its turn](super::turns). So the guest relies on being the only
-    /// writer.
+    /// The guest holds a lock on it, so it relies on the content.
     is_locked: bool,
 }
 
@@ -46,17 +44,6 @@ fn shown(path: &str, is_share: bool) -> String {
         Some((_, rest)) if is_share => format!("the file {}", printable(rest)),
         _ => format!("the file {}", printable(inside)),
     }
-}
-
-fn name_of(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or_default()
-}
-
-/// The supervisor also locks other files that were empty when they were opened.
-fn is_database(link: &Path, path: &str) -> bool {
-    let mut header = [0; databases::HEADER_BYTES];
-    let read = fs::File::open(link).and_then(|file| file.read_at(&mut header, 0));
-    read.is_err() || databases::has_name(name_of(path)) || databases::has_header(&header)
 }
 
 impl OpenFiles {
@@ -102,8 +89,15 @@ impl OpenFiles {
             let created = data.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let content = (data.size(), data.mtime(), data.mtime_nsec());
             let file = OpenFile { inode: data.ino(), created, content, is_locked: false };
-            files.entry(path.into()).or_insert(file).is_locked |=
-                details.lines().any(|it| it.starts_with("lock:")) && is_database(&link, &path);
+            let is_locked = details.lines().any(|it| it.starts_with("lock:"));
+            // Such a lock guards something else, and nothing would show that others have held it meanwhile.
+            if is_locked && data.size() == 0 {
+                let file = shown(&path, is_share);
+                return Err(io::Error::other(format!(
+                    "the guest holds a lock on {file}, which others could take while it is suspended"
+                )));
+            }
+            files.entry(path.into()).or_insert(file).is_locked |= is_locked;
         }
         Ok(Self(files))
     }
@@ -119,14 +113,15 @@ impl OpenFiles {
     /// The first difference.
     pub fn check_reopened(&self, pid: i32, is_share: bool) -> io::Result<()> {
         let Self(reopened) = Self::of(pid, is_share)?;
-        let locks = self.0.iter().filter(|(path, it)| it.is_locked && databases::locks_folder(name_of(path)));
-        let locked_folders: Vec<&str> =
-            locks.filter_map(|(path, _)| path.strip_suffix(name_of(path))).collect();
+        // The last release has also suspended guests with a lock on an empty file, which guards its folder.
+        let locks = self.0.iter().filter(|(_, it)| it.is_locked && it.content.0 == 0);
+        let locked_folders: Vec<&Path> = locks.filter_map(|(path, _)| Path::new(path).parent()).collect();
         for (path, before) in &self.0 {
-            let is_locked =
-                || before.is_locked || locked_folders.iter().any(|folder| path.starts_with(folder));
+            let is_locked = || {
+                before.is_locked || locked_folders.iter().any(|folder| Path::new(path).starts_with(folder))
+            };
             let what = match reopened.get(path) {
-                None => "is missing, or another VM is writing to it",
+                None => "is missing",
                 Some(now) if (now.inode, now.created) != (before.inode, before.created) => "was replaced",
                 Some(now) if now.content != before.content && is_locked() => "has changed",
                 Some(_) => continue,

@@ -1,4 +1,4 @@
-//! Gives a new virtiofsd the state of an earlier one, before the VMM gets the connection (QEMU's
+//! Gives a new daemon the state of an earlier one, before the VMM gets the connection (QEMU's
 //! docs/interop/vhost-user.rst, "Migrating back-end state").
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -19,44 +19,8 @@ const VERSION: u32 = 1;
 const LOAD_STOPPED: u64 = 1;
 /// The reply of a daemon that uses the descriptor which it was given.
 const TAKES_DESCRIPTOR: u64 = 0x100;
-/// Longest wait for a daemon. It may wait for its turn for each open database.
+/// Longest wait for a daemon. It opens all files of its guest again.
 const WAIT_MAX: Duration = Duration::from_secs(120);
-
-/// Passes a state on, and turns off the extension with which a guest names a supplementary group.
-///
-/// A virtiofsd that has loaded a state expects the extension, but no longer reads it (seen in 1.11 to 1.14).
-/// Users could then create nothing in a folder of such a group. Without the extension, the daemon relies on
-/// the guest's own check, as it does for kernels before 6.3.
-struct Corrected<'a> {
-    to: &'a UnixStream,
-    version: Option<u8>,
-    /// The last two bytes so far.
-    held: Vec<u8>,
-}
-
-impl Write for Corrected<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.version = self.version.or(bytes.first().copied());
-        self.held.extend(bytes);
-        let end = self.held.split_off(self.held.len().saturating_sub(2));
-        self.to.write_all(&std::mem::replace(&mut self.held, end)).map(|()| bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Corrected<'_> {
-    /// Version 1 begins with 0 and ends with the flag. Version 2 begins with 1, and has an empty map after
-    /// the flag.
-    fn finish(mut self) -> io::Result<()> {
-        if let (Some(0), [_, flag]) | (Some(1), [flag, 0]) = (self.version, self.held.as_mut_slice()) {
-            *flag = 0;
-        }
-        self.to.write_all(&self.held)
-    }
-}
 
 /// `write` writes the state. Returns the daemon's process id.
 pub fn load(
@@ -74,12 +38,11 @@ pub fn load(
     send(connection, SET_PROTOCOL_FEATURES, Some(features), &[])?;
     send(connection, SET_DEVICE_STATE_FD, Some(LOAD_STOPPED), &[theirs.as_fd()])?;
     drop(theirs);
-    let refused = || io::Error::other("virtiofsd cannot load the saved state; it may be an older version");
+    let refused = || io::Error::other("blixard-fs cannot load the saved state");
     if receive(connection)? != TAKES_DESCRIPTOR {
         return Err(refused());
     }
-    let mut state = Corrected { to: &ours, version: None, held: Vec::new() };
-    write(&mut state).and_then(|()| state.finish())?;
+    write(&mut &ours)?;
     drop(ours);
     send(connection, CHECK_DEVICE_STATE, None, &[])?;
     if receive(connection)? != 0 {
@@ -93,8 +56,8 @@ pub fn note_senders(socket: &UnixStream, notes: bool) -> io::Result<()> {
     Ok(setsockopt(socket, sockopt::PassCred, &notes)?)
 }
 
-/// Waits for bytes without taking them, and returns the id of the process that has sent them. The agent knows
-/// only the supervisor of a daemon, and does not record that.
+/// Waits for bytes without taking them, and returns the id of the process that has sent them. The agent does
+/// not record its daemons.
 pub fn sender(socket: &UnixStream) -> io::Result<i32> {
     let (mut byte, mut control) = ([0], nix::cmsg_space!(UnixCredentials));
     let (mut slices, flags) = ([IoSliceMut::new(&mut byte)], MsgFlags::MSG_PEEK | MsgFlags::MSG_CMSG_CLOEXEC);

@@ -98,8 +98,6 @@ pub struct StartProgress {
     pub must_boot: bool,
     /// Why it waits for one of its volumes.
     pub volume_wait: Option<Reason>,
-    /// The name of a shared database that its guest could not open for writing.
-    pub refused_database: Option<String>,
     /// Why it could not be suspended, and when to try again.
     pub not_suspended: Option<(String, Instant)>,
     /// When it entered the start queue, in microseconds of CLOCK_MONOTONIC; `None` while it is not queued.

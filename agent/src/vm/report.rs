@@ -174,13 +174,6 @@ impl Vm {
                     "one of its processes ran out of memory and was killed",
                 )
             });
-            let refused = self.start.refused_database.as_ref().map(|name| {
-                let text = format!(
-                    "it could not write to the database {name}, which another VM or the host had open; \
-                     run both programs in one VM, or use a database server"
-                );
-                Reason::new(ReasonKind::DatabaseInUse, text)
-            });
             let not_suspended = self.start.not_suspended.as_ref().map(|(why, _)| match plan.inactive {
                 Some(_) => {
                     Reason::new(ReasonKind::SuspensionFailed, format!("it cannot be suspended: {why}"))
@@ -190,9 +183,7 @@ impl Vm {
             let problem = not_suspended.or(problem);
             return match &vmm.status {
                 Some(_) if self.volatile.paused => (Phase::Paused, problem.or(why)),
-                Some(status) if status.guest_ready => {
-                    (Phase::Running, problem.or(why).or(killed).or(refused))
-                }
+                Some(status) if status.guest_ready => (Phase::Running, problem.or(why).or(killed)),
                 _ => (Phase::Starting, problem.or(why)),
             };
         }

@@ -17,7 +17,7 @@ use nix::sys::stat::Mode;
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
     captures, changes, doubts, forks, kept, lost, moved_disks, moved_files, moved_live_disks, network,
-    obstacles, orphans, projects, removals, replies, reports, sharing, shutdown, spares, start_queue,
+    obstacles, offers, orphans, projects, removals, replies, reports, sharing, shutdown, spares, start_queue,
     templates, volumes,
 };
 
@@ -47,6 +47,12 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_shared_volume_is_one_file_system_for_all_vms_and_agents", sharing::one_file_system),
     ("the_host_mounts_no_volume_whose_blocks_others_wrote_whatever_the_plan_says", sharing::foreign_blocks),
     ("the_declaration_of_a_share_counts_and_not_the_plan", sharing::declarations),
+    ("an_offer_is_served_with_the_present_rights_of_its_user", offers::rights),
+    ("an_offer_needs_a_member_who_can_use_the_path", offers::callers),
+    ("an_offer_gives_a_plan_only_what_its_user_has_offered_to_the_project", offers::plans),
+    ("an_offer_follows_a_replaced_folder_but_no_link", offers::replaced),
+    ("an_offer_is_dropped_when_it_is_long_unused_or_one_too_many", offers::cleaning),
+    ("an_offer_is_not_served_beside_a_guest_whose_locks_exclude_nobody", offers::beside_the_last_release),
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_jailed_process_has_what_it_was_handed_and_nothing_else", jail),
     ("guests_boot_with_the_init_that_the_agent_found_at_its_start", init),

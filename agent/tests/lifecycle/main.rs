@@ -34,6 +34,7 @@ mod moved_live_disks;
 mod moving_pair;
 mod network;
 mod obstacles;
+mod offers;
 mod orphans;
 mod projects;
 mod release;

@@ -1,4 +1,4 @@
-//! Shared volumes and shares, with the real virtiofsd. The tests look at the root folder of each daemon.
+//! Shared volumes and shares, with the real `blixard-fs`. The tests look at the root folder of each daemon.
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
@@ -31,11 +31,16 @@ pub fn has_loop_devices() -> bool {
     true
 }
 
+/// Whether `blixard-fs` is built. It belongs to another crate.
+pub fn has_daemon() -> bool {
+    let program = Path::new(env!("CARGO_BIN_EXE_blixard-agent")).with_file_name("blixard-fs");
+    blixard_needs::check(program.exists(), "the program blixard-fs (sh tests/build.sh)")
+}
+
 fn agent() -> Option<Agent> {
-    let program = blixard_needs::virtiofsd().filter(|_| has_loop_devices())?;
+    (has_daemon() && has_loop_devices()).then_some(())?;
     let mut agent = Agent::new();
-    agent.options =
-        vec![format!("--virtiofsd={program}"), format!("--shares={}", agent.path("shares").display())];
+    agent.options = vec![format!("--shares={}", agent.path("shares").display())];
     agent.restart();
     with_content(&agent);
     Some(agent)
@@ -51,15 +56,12 @@ fn sharing(volume: &NamedVolumePlan, read_only: bool, vm: VmPlan) -> VmPlan {
     vm
 }
 
-/// Waits until the VM runs, and returns the root of the only daemon that this run of the agent has started.
-fn served(agent: &Agent, vm: &VmPlan) -> PathBuf {
+/// Waits until the VM runs, and returns the root of the newest daemon.
+pub fn served(agent: &Agent, vm: &VmPlan) -> PathBuf {
     agent.until_phase(vm.vm, Phase::Running);
-    let child_of = |parent: &str| {
-        let found = Command::new("pgrep").args(["-P", parent, "-u", &GUEST_ROOT.to_string()]).output();
-        String::from_utf8(found.unwrap().stdout).unwrap().trim().parse::<u32>().unwrap().to_string()
-    };
-    let supervisor = child_of(&agent.pid().to_string());
-    format!("/proc/{}/root", child_of(&supervisor)).into()
+    let found = Command::new("pgrep").args(["-nf", "-P", &agent.pid().to_string(), "^blixard-fs "]).output();
+    let pid: u32 = String::from_utf8(found.unwrap().stdout).unwrap().trim().parse().unwrap();
+    format!("/proc/{pid}/root").into()
 }
 
 /// Root of the host has no id in a shared volume.
@@ -72,7 +74,7 @@ fn write_as_guest(folder: &Path, name: &str, text: &str) {
 }
 
 #[track_caller]
-fn assert_fails(agent: &Agent, vm: &VmPlan, why: &str) {
+pub fn assert_fails(agent: &Agent, vm: &VmPlan, why: &str) {
     let reason = agent.until_phase(vm.vm, Phase::Failed).reason.unwrap();
     assert!(reason.contains(why), "{reason}");
 }
@@ -211,6 +213,6 @@ pub fn declarations() {
         fs::set_permissions(agent.path("site"), Permissions::from_mode(mode)).unwrap();
         let findings = agent.client.doctor().unwrap();
         let of = |check: &str| findings.iter().find(|it| it.check == check).unwrap();
-        assert!(of("share site").found.contains(found) && of("virtiofsd").fix.is_none(), "{findings:#?}");
+        assert!(of("share site").found.contains(found) && of("file sharing").fix.is_none(), "{findings:#?}");
     }
 }

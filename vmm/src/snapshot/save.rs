@@ -30,7 +30,7 @@ pub enum SaveError {
     Storage(String),
     /// The VM has a virtio-fs device.
     #[error(
-        "a VM with a shared file system cannot be copied or moved live, because virtiofsd has its open files"
+        "a VM with a shared file system cannot be copied or moved live, because a daemon has its open files"
     )]
     FileSystem,
     /// The VM has devices of the host.

@@ -1,7 +1,7 @@
 //! Packs and unpacks the files of a shared volume for a move.
 //!
 //! A guest has written the files, and another host has written the archive. So a [`helper`] does the work,
-//! with the volume as its root folder and the rights of a virtiofsd.
+//! with the volume as its root folder and the rights of the volume's daemons.
 //!
 //! * [`record`]: the format; `pack`, `unpack`: write and read it
 
@@ -14,7 +14,7 @@ use std::thread;
 
 use blixard_agent_api::{Problem, ProblemKind};
 
-use super::daemon::{self, Served};
+use super::daemon::{self, Owners, Served};
 use crate::error::refused;
 
 pub mod helper;
@@ -45,7 +45,7 @@ impl Drop for Helper {
 /// Starts a helper for a mounted volume, and returns the socket for the archive. The helper ends with the
 /// archive, or when the socket is closed.
 pub(crate) fn start(tree: OwnedFd, task: Task) -> io::Result<(Helper, OwnedFd)> {
-    let served = Served { tree, read_only: task != Task::Unpack, owner: None, parts: vec![] };
+    let served = Served { tree, read_only: task != Task::Unpack, owners: Owners::Guest, parts: vec![] };
     let (stream, theirs) = UnixStream::pair()?;
     let (link, mut command) = daemon::command(helper::NAME, &served)?;
     if let Task::Pack { own_inodes } = task {

@@ -11,10 +11,11 @@ use blixard_lab::{PROGRAMS, SOURCE_TREE, STATE};
 use crate::options::{Options, Stage};
 use crate::{FOLDER, lock, mounts, output};
 
-const UNDER_TEST: [&str; 9] = [
+const UNDER_TEST: [&str; 10] = [
     "blixard",
     "blixard-agent",
     "blixard-backup",
+    "blixard-fs",
     "blixard-init",
     "blixard-link",
     "blixard-names",

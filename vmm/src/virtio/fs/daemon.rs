@@ -48,16 +48,16 @@ const WAITS: u32 = 30;
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// It has closed the connection.
-    #[error("its virtiofsd has ended")]
+    #[error("its file daemon has ended")]
     Ended,
     /// It hangs.
-    #[error("its virtiofsd has not replied for {0} s")]
+    #[error("its file daemon has not replied for {0} s")]
     Silent(u64),
     /// It does not speak vhost-user.
-    #[error("its virtiofsd sent an invalid reply")]
+    #[error("its file daemon sent an invalid reply")]
     Protocol,
     /// It lacks features that the driver was offered.
-    #[error("its virtiofsd lacks the virtio features {0:#x}; install version 1.10 or newer")]
+    #[error("its file daemon lacks the virtio features {0:#x}")]
     Features(u64),
     /// Guest memory has no file.
     #[error("guest memory is not shared")]

@@ -13,7 +13,7 @@ use crate::virtio::socket;
 /// How often to check whether the daemon has answered all requests, and the time between two checks.
 const IDLE_CHECKS: u32 = 500;
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
-const FAILED: &str = "its virtiofsd has failed";
+const FAILED: &str = "its file daemon has failed";
 
 impl Started {
     /// Whether the used ring has as many entries as the available ring.
@@ -31,15 +31,15 @@ impl FileSystem {
     /// Why the state is not written. The daemon continues when the VM resumes, unless it has failed.
     pub fn save_daemon(&mut self, to: &OwnedFd) -> Result<(), &'static str> {
         if !self.attempt(|device| device.daemon.can_save()).ok_or(FAILED)? {
-            return Err("its virtiofsd cannot save its state; install version 1.11 or newer");
+            return Err("its file daemon cannot save its state");
         }
         // A busy daemon would not reply to the request to stop, and the VM would fail.
         if !self.becomes_idle() {
-            return Err("its virtiofsd is still busy with a request of the guest");
+            return Err("its file daemon is still busy with a request of the guest");
         }
         self.attempt(Self::stop_queues).ok_or(FAILED)?;
         self.is_saved = self.attempt(|device| device.daemon.save(to.as_raw_fd())).ok_or(FAILED)?;
-        if self.is_saved { Ok(()) } else { Err("its virtiofsd could not write its state") }
+        if self.is_saved { Ok(()) } else { Err("its file daemon could not write its state") }
     }
 
     /// Whether the daemon has written its state, and the VM has not run since.

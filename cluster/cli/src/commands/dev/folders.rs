@@ -35,6 +35,11 @@ pub struct Folders {
     _lock: File,
 }
 
+/// The group of the user who has called `sudo`. It may use the sockets.
+pub fn caller_group() -> u32 {
+    std::env::var("SUDO_GID").ok().and_then(|group| group.parse().ok()).unwrap_or(0)
+}
+
 impl Folders {
     /// Creates the folders for state and sockets.
     pub fn make(state: &Path, run: &Path) -> Result<Self, CliError> {
@@ -61,8 +66,7 @@ impl Folders {
         folder(&folders.node_state(), Some(node_user), 0o700)?;
         // Group root, so that the agent can connect even without CAP_DAC_OVERRIDE.
         folder(&folders.run.join("netd"), Some(Account { gid: 0, ..netd_user }), 0o2755)?;
-        let caller = std::env::var("SUDO_GID").ok().and_then(|g| g.parse().ok()).unwrap_or(0);
-        folder(&folders.run.join("node"), Some(Account { gid: caller, ..node_user }), 0o2755)?;
+        folder(&folders.run.join("node"), Some(Account { gid: caller_group(), ..node_user }), 0o2755)?;
         folder(&folders.names_state(), Some(names_user), 0o700)?;
         folder(&folders.names(), Some(Account { gid: names_user.gid, ..node_user }), 0o2750)?;
         folders.link()?;

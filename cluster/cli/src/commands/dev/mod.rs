@@ -268,6 +268,10 @@ impl Daemons {
             vmm,
             "--init".into(),
             init,
+            "--fs".into(),
+            program("blixard-fs")?,
+            "--offer-group".into(),
+            folders::caller_group().to_string().into(),
         ];
         if let Some(disk) = &options.pool {
             arguments.extend(["--pool".into(), disk.clone()]);
