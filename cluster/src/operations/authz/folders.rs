@@ -10,6 +10,7 @@ use std::sync::Arc;
 use blixard_api::ProjectStr;
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::attachments::Attachments;
+use blixard_api::share::ShareMount;
 use blixard_policy::{Action, Kind};
 
 use super::asked::Asked;
@@ -39,33 +40,34 @@ pub enum HostUser {
 }
 
 impl HostUser {
+    /// Whether a mount is no offer, or one that this caller may use.
+    pub fn may_use(&self, mount: &ShareMount) -> bool {
+        mount.offer.as_ref().is_none_or(|offer| match self {
+            Self::None => false,
+            Self::Known { uid, node } => {
+                mount.node.as_deref() == Some(&**node) && [0, offer.uid].contains(uid)
+            }
+            Self::Node => true,
+        })
+    }
+
     /// Checks the mounts that the VM or job with this name has or would get.
     ///
     /// # Errors
     /// 403.
     pub fn check_mounts(&self, name: &str, attachments: &Attachments) -> Result<(), Failure> {
-        for mount in &attachments.shares {
-            let Some(offer) = &mount.offer else { continue };
-            let host = mount.node.as_deref();
-            let is_permitted = match self {
-                Self::None => false,
-                Self::Known { uid, node } => host == Some(&**node) && [0, offer.uid].contains(uid),
-                Self::Node => true,
-            };
-            if !is_permitted {
-                let (uid, host) = (offer.uid, host.unwrap_or("unknown"));
-                let text = format!(
-                    "{} of {name:?} is a folder of the user {uid} on node {host}, so only that user or root \
-                     on that host may enter, copy or change it",
-                    mount.path
-                );
-                return Err(Failure::denied(text).suggest(
-                    "run the command on that host, as that user or with sudo; for a team, use a share: \
-                     sudo blixard share add FOLDER",
-                ));
-            }
-        }
-        Ok(())
+        let Some(mount) = attachments.shares.iter().find(|mount| !self.may_use(mount)) else { return Ok(()) };
+        let text = format!(
+            "{} of {name:?} is a folder of the user {} on node {}, so only that user or root on that host may \
+             enter, copy or change it",
+            mount.path,
+            mount.offer.as_ref().map_or(0, |offer| offer.uid),
+            mount.node.as_deref().unwrap_or_default()
+        );
+        Err(Failure::denied(text).suggest(
+            "run the command on that host, as that user or with sudo; for a team, use a share: \
+             sudo blixard share add FOLDER",
+        ))
     }
 
     /// Checks what a VM runs with, and what it gets at its next start.

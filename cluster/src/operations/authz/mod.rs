@@ -36,7 +36,7 @@ pub(crate) use self::asked::Asked;
 use self::author::Mandate;
 use self::claim::Refused;
 use self::delegation::Behalf;
-use self::folders::HostUser;
+pub use self::folders::HostUser;
 pub(crate) use self::folders::lends_folders;
 pub use self::grant::{Grant, Target};
 use self::rules::RulesCache;

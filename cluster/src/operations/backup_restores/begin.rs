@@ -43,7 +43,7 @@ pub(super) async fn record(
     if !backup.has_data() {
         return Err(BackupRefusal::NoData(backup.phase.to_string()).into());
     }
-    let contents = Contents::load(api, &backup, &request).await?;
+    let contents = Contents::load(cx, &backup, &request).await?;
     if !contents.description.vms.is_empty() && cx.caller.need(Action::KernelImport).is_err() {
         // The VMs may need it instead of their own. Otherwise its lack does not matter.
         api.ensure_kernel(project, &VmSpec::of_image("")).await.ok();
@@ -52,6 +52,7 @@ pub(super) async fn record(
     let selection =
         select(&state, project, &request, &contents, || VmId::from_parts(now_ms, rand::random()))?;
     let Selection { mut items, problems, mut notes } = selection;
+    notes.extend_from_slice(&contents.notes);
     notes.extend(backup.cluster.as_ref().map(|id| format!("the backup is from another cluster ({id})")));
     let mut vms = BTreeMap::new();
     for item in items.iter().filter(|item| item.is_vm()) {

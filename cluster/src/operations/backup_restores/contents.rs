@@ -7,9 +7,10 @@ use blixard_api::backup_restore::RestoreBackup;
 use blixard_backup_api::{Described, Error, ErrorKind, Target};
 
 use super::format::Description;
+use crate::operations::authz::HostUser;
 use crate::operations::backups::manifest::Manifest;
 use crate::operations::backups::worker;
-use crate::operations::{Api, Failure};
+use crate::operations::{Context, Failure};
 use crate::state::backup::{BackupRecord, Part, PartDisk};
 use crate::state::backup_restore::StoredDisk;
 
@@ -62,14 +63,17 @@ pub(super) struct Contents {
     pub blobs: BTreeMap<String, String>,
     /// What cannot be restored, and why. The subject of the backup stands for its manifest.
     pub lost: BTreeMap<BackupSubject, String>,
+    /// What the caller does not get.
+    pub notes: Vec<String>,
 }
 
 impl Contents {
     pub(super) async fn load(
-        api: &Api,
+        cx: &Context,
         backup: &BackupRecord,
         request: &RestoreBackup,
     ) -> Result<Self, Failure> {
+        let api = &cx.api;
         let mut contents = Self {
             target: api.open_backup_target(&backup.target).await?,
             repository: backup.repository(),
@@ -78,6 +82,7 @@ impl Contents {
             disks: BTreeMap::new(),
             blobs: BTreeMap::new(),
             lost: BTreeMap::new(),
+            notes: Vec::new(),
         };
         let wanted: BTreeSet<BackupSubject> = contents.scope.iter().cloned().collect();
         let takes_all = wanted.iter().any(|it| !matches!(it.kind, SubjectKind::Vm | SubjectKind::Volume));
@@ -96,7 +101,26 @@ impl Contents {
             .collect();
         others.retain(|part| subjects(part).any(|it| mounted.contains(&it)));
         contents.read(backup, &others, None, request.salvage).await?;
+        contents.leave_out_folders(cx.caller.user());
         Ok(contents)
+    }
+
+    /// The folder of another user or of a lost host must not keep the disks and volumes from coming back.
+    fn leave_out_folders(&mut self, user: &HostUser) {
+        for (name, vm) in &mut self.description.vms {
+            for mount in vm.attachments.shares.extract_if(.., |mount| !user.may_use(mount)) {
+                vm.ran = false;
+                self.notes.push(format!(
+                    "{name} is not started, and lacks the folder at {}; its owner must mount it again",
+                    mount.path
+                ));
+            }
+        }
+        self.description.jobs.retain(|name, job| {
+            let may = job.attachments.shares.iter().all(|mount| user.may_use(mount));
+            self.notes.extend((!may).then(|| format!("the job {name} is left out; it has a user's folder")));
+            may
+        });
     }
 
     async fn read(

@@ -42,10 +42,10 @@ async fn as_author(
     authorized(Arc::clone(api), sender(api, record)?, asked, Conditions::default(), step).await
 }
 
-async fn load(api: &Api, record: &BackupRestoreRecord) -> Result<Contents, Failure> {
-    let backup = api.consensus.replica().state().backup(record.backup).cloned();
+async fn load(cx: &Context, record: &BackupRestoreRecord) -> Result<Contents, Failure> {
+    let backup = cx.api.consensus.replica().state().backup(record.backup).cloned();
     let backup = backup.ok_or(BackupRestoreRefusal::NoData)?;
-    Contents::load(api, &backup, &record.request).await
+    Contents::load(cx, &backup, &record.request).await
 }
 
 async fn propose(api: &Api, command: Command) -> Result<(), Failure> {
@@ -73,7 +73,7 @@ pub(crate) async fn prepare(
 
 async fn stage(cx: &Context, record: &BackupRestoreRecord, progress: &Progress) -> Result<(), Failure> {
     let api = &cx.api;
-    let contents = load(api, record).await?;
+    let contents = load(cx, record).await?;
     // It keeps the content from being swept until records name it.
     let mut import = api.importer.begin();
     // Downloads take long, so the state is read again after them.
@@ -165,7 +165,7 @@ pub(crate) async fn swap(api: &Shared, record: &Arc<BackupRestoreRecord>) -> Res
 
 async fn put_in_place(cx: &Context, record: &BackupRestoreRecord) -> Result<(), Failure> {
     let api = &cx.api;
-    let contents = load(api, record).await?;
+    let contents = load(cx, record).await?;
     api.catch_up().await?;
     // A copy, because no lock may be held while hooks and other nodes are asked.
     let state = State::clone(&api.consensus.replica().state());

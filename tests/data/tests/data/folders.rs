@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::backups::add_target;
 use crate::compose_data::{DB, UP, VOLUMES, WRITE, sees, write};
 use crate::harness::{Case, Cluster, case};
 
@@ -132,6 +133,11 @@ fn only_its_owner_enters_or_changes_a_vm_with_a_folder(c: &Cluster) {
         }
         other.good("blixard ps; blixard logs db; blixard exec plain sync; blixard restart db");
     }
+    add_target(c);
+    c.good("blixard backup create vm:db");
+    c.on(2).fails("blixard backup restore vm:db --replace", "only that user or root");
+    c.on(2).says("blixard backup restore vm:db --as copy", "lacks the folder at /rows");
+    assert!(c.vm("copy")["attachments"]["shares"].is_null() && c.vm("copy")["desired"] == "stopped");
     c.on(2).fails("blixard update db -v ./rows:/other", "is on node n1");
     c.member("default", "user").good("blixard stop db; blixard delete -f app.yaml; blixard job rm job");
 }
