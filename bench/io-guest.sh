@@ -1,8 +1,8 @@
 #!/bin/sh
-# Creates the guest of `blixard-bench io` and share.sh from this host's busybox, fio and iperf3 and from the
-# modules of a kernel: a small initramfs and a root. The kernel's command line selects what the guest does:
-# `bench` is turns or share, `seconds` the time of a turn, `host` the address of an iperf3 server, and `number`
-# the last part of the guest's address.
+# Creates the guest of `blixard-bench io` from this host's busybox, fio and iperf3 and from the modules of a
+# kernel: a small initramfs and a root. The kernel's command line selects what the guest does: `bench` is
+# turns, `seconds` the time of a turn, `host` the address of an iperf3 server, and `number` the last part of the
+# guest's address.
 #   io-guest.sh FOLDER RELEASE-OF-THE-KERNEL
 set -eu
 folder=$1 release=$2
@@ -24,27 +24,11 @@ done
 
 cat >"$tree/root/bench" <<'X'
 #!/bin/sh
-# Measures the disk, a share or the network card.
+# Measures the disk or the network card.
 file=/dev/vdb
 job() {
     exec fio --name=job --filename="$file" --ioengine=libaio --direct=1 --time_based --runtime=1d --randrepeat=1 \
         --minimal "$@"
-}
-share() {
-    mkdir /tmp/share && mount -t virtiofs share /tmp/share || return
-    file=/tmp/share/file
-    for way in read write; do
-        name=$way-4k until_done --rw="rand$way" --bs=4k --iodepth=1
-        name=$way-1m until_done --rw="$way" --bs=1m --iodepth=4
-    done
-}
-# The host counts the requests, and ends the job with a file. Unlike `sleep`, `read` starts no process.
-until_done() {
-    : >"/tmp/share/$name.begun"
-    job "$@" &
-    until [ -e "/tmp/share/$name.done" ]; do read -r -t 2 _; done
-    killall fio
-    wait
 }
 # Runs the job of each line of input for a while, and prints `RESULT NUMBER`. The guest is idle in between.
 turns() {
@@ -110,7 +94,7 @@ reboot -f
 X
 chmod +x "$tree/first/init"
 number=100 # three digits: the order of names is the order of loading
-for module in $(modprobe -aS "$release" --show-depends virtio_pci virtio_mmio virtio_blk virtio_net virtiofs erofs crc32c_intel |
+for module in $(modprobe -aS "$release" --show-depends virtio_pci virtio_mmio virtio_blk virtio_net erofs crc32c_intel |
     awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
     cp "$module" "$tree/first/modules/$number-${module##*/}"
     number=$((number + 1))

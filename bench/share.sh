@@ -1,93 +1,99 @@
 #!/bin/sh
-# Reads and writes through virtio-fs with blixard-vmm and with QEMU in turns. Both get the same guest, and the
-# same virtiofsd with the agent's options. Must run as root on a host whose KVM runs Linux.
-#   share.sh [TURNS-PER-JOB [SECONDS-PER-TURN]]
-# QEMU_USR names the /usr that has QEMU and its libraries, and VIRTIOFSD the daemon.
+# Works in a shared folder with blixard-fs, and with QEMU and virtiofsd, in turns. Must run as root.
+#   share.sh FOLDER-OF-THE-PROGRAMS [TURNS [JOB...]]
+# With VMM=kvm, the guest of blixard-fs runs in blixard-vmm. Otherwise QEMU emulates both guests. DAEMON=root
+# measures a volume instead of the folder of a user.
 set -eu
-here=$(dirname "$0") turns=${1:-30} seconds=${2:-1} usr=${QEMU_USR:-/usr} started=
+here=$(dirname "$0") programs=$(realpath "$1") turns=${2:-5}
+shift $(($# < 2 ? $# : 2))
+[ $# -gt 0 ] || set -- read write read_4k git_status first_git_status unpack
 folder=$(mktemp -d /var/tmp/bench-share-XXXXXX)
-trap 'kill -KILL $started 2>/dev/null || :; rm -rf "$folder"' EXIT
+work=$folder
 # shellcheck source=samples.sh
 . "$here/samples.sh"
-release=$(basename /lib/modules/*cloud*)
-sh "$here/io-guest.sh" "$folder" "$release"
-kernel=/boot/vmlinuz-$release libraries=$usr/lib/x86_64-linux-gnu
-words="console=ttyS0 quiet reboot=a panic=-1 bench=share"
+# shellcheck source=../tests/plain-guests.sh
+. "$here/../tests/plain-guests.sh"
+trap 'stop_guests; rm -rf "$folder"' EXIT
 
-ours() {
-    exec blixard-vmm run --no-stdin --memory 512 --thp --kernel "$kernel" --cmdline "$words" \
-        --initramfs "$folder/io-initramfs" --disk "$folder/io-root,ro" --fs "share,$socket"
-}
-qemu() {
-    export QEMU_MODULE_DIR="$libraries/qemu"
-    exec "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" "$usr/bin/qemu-system-x86_64" \
-        -L "$usr/share/qemu" -L "$usr/share/seabios" -nodefaults -display none -serial stdio -no-reboot \
-        -machine q35,accel=kvm,smm=off,memory-backend=ram -cpu host -m 512 \
-        -object memory-backend-memfd,id=ram,size=512M,share=on \
-        -kernel "$kernel" -initrd "$folder/io-initramfs" -append "$words" \
-        -drive "if=virtio,format=raw,readonly=on,file=$folder/io-root" -chardev "socket,id=fs,path=$socket" \
-        -device vhost-user-fs-pci,chardev=fs,tag=share,queue-size=1024
+# A repository with 20,000 files of up to 4 KiB in 1,000 folders, and an archive of them.
+mkdir "$folder/files"
+(
+    cd "$folder/files"
+    for number in $(seq 0 999); do echo "repository/$((number / 40))/$number"; done | xargs mkdir -p
+    awk 'BEGIN { for (n = 0; n < 20000; n++) {
+        file = sprintf("repository/%d/%d/%d.txt", n / 800, n / 20, n)
+        printf "%d%" (n * 37 % 4096) "s\n", n, "" >file
+        close(file)
+    } }'
+    tar -cf archive.tar repository
+    git init -q repository
+    git -C repository add .
+    git -C repository -c user.name=bench -c user.email=bench@example.org -c gc.auto=0 commit -qm files
+    git -C repository gc -q
+    head -c 256M /dev/urandom >large
+)
+build_guest "$(command -v git)"
+for side in ours peer; do
+    cp -a "$folder/files" "$folder/$side"
+    chown -R $user:$user "$folder/$side"
+    git -c safe.directory='*' -C "$folder/$side/repository" status -s
+done
+start_guest ours "${DAEMON:-user}" "$folder/ours"
+start_guest peer stock "$folder/peer"
+for side in ours peer; do
+    in_guest $side 'git config --file /tmp/git safe.directory "*" && cp archive.tar /tmp/'
+done
+
+# describe JOB SIDE TURN: prepares a turn. `line` does `amount` units of work, and prints `expected`. All files
+# stay in the host's page cache, so the host's disk is not measured.
+describe() {
+    expected=
+    case $1 in read | first_git_status) in_guest "$2" 'echo 3 >/proc/sys/vm/drop_caches' ;; esac
+    case $1 in
+    read) row="read a large file, MiB/s" amount=256 line='dd if=large of=/dev/null bs=1M status=none' ;;
+    write)
+        row="write a large file, MiB/s" amount=256
+        line='dd if=/dev/zero of=large bs=1M count=256 conv=notrunc status=none'
+        ;;
+    read_4k)
+        row="read 4 KiB without the guest's cache, requests/s" amount=5000
+        line='dd if=large of=/dev/null bs=4k count=5000 iflag=direct status=none'
+        ;;
+    git_status | first_git_status)
+        row="git status after an edit on the host, files/s" amount=20000
+        [ "$1" = git_status ] || row="git status with empty caches in the guest, files/s"
+        line='GIT_CONFIG_GLOBAL=/tmp/git git -C repository status -s | cat'
+        # Each turn must find another file.
+        edits=$((${edits:-0} + 1))
+        git -c safe.directory='*' -C "$folder/$2/repository" diff --name-only | while read -r file; do
+            truncate -s -1 "$folder/$2/repository/$file"
+        done
+        file=$((edits / 40))/$edits/$((edits * 20)).txt
+        echo >>"$folder/$2/repository/$file"
+        expected=" M $file"
+        # Guests of virtiofsd trust their caches for a second.
+        sleep 2
+        ;;
+    unpack) row="unpack an archive, files/s" amount=20000 line="mkdir $3 && tar -xf /tmp/archive.tar -C $3" ;;
+    esac
 }
 
-# start VMM: starts it with a daemon, in a folder of that name.
-start() {
-    mkdir -p "$folder/$1/share"
-    # The file stays in the host's page cache, so the host's disk is not measured.
-    dd if=/dev/zero of="$folder/$1/share/file" bs=1M count=128 conv=fsync 2>/dev/null
-    socket=$folder/$1/socket
-    "${VIRTIOFSD:-/usr/libexec/virtiofsd}" --socket-path "$socket" --shared-dir "$folder/$1/share" --cache=auto \
-        --killpriv-v2 --xattrmap=:ok:all:user.:user.::unsupported:all::: --log-level=error &
-    started="$started $!"
-    # The child of virtiofsd serves the requests.
-    until [ -S "$socket" ] && daemon=$(pgrep -P $!); do kill -0 $!; sleep 1; done
-    "$1" </dev/null >"$folder/$1/console" 2>&1 &
-    started="$started $daemon $!"
-    echo "$! $daemon" >"$folder/$1/processes"
-}
-
-# Sets `requests` to the number of requests that the bytes of the daemon amount to.
-count() {
-    { read -r _ bytes_read && read -r _ bytes_written; } <"/proc/$daemon/io"
-    case $job in read-*) requests=$bytes_read ;; *) requests=$bytes_written ;; esac
-    case $job in *-4k) requests=$((requests >> 12)) ;; *) requests=$((requests >> 20)) ;; esac
-}
-
-# turn VMM: lets it run for a while, and sets `rate` to its requests per second.
-turn() {
-    read -r vmm daemon <"$folder/$1/processes"
-    count && now
-    before=$requests begin=$now
-    kill -CONT "$vmm" && sleep "$seconds" && kill -STOP "$vmm"
-    count && now
-    rate=$(((requests - before) * 1000 / (now - begin)))
-}
-
-# warm_up VMM: runs it until its guest has been at the job for three turns.
-warm_up() {
-    busy=0
-    for _ in $(seq 600); do
-        turn "$1"
-        if [ -e "$folder/$1/share/$job.begun" ] && [ "$rate" -gt 5 ]; then busy=$((busy + 1)); else busy=0; fi
-        [ $busy -lt 3 ] || return 0
+for job; do
+    # Turn 0 only fills the caches.
+    case $job in *git_status | read*) first=0 ;; *) first=1 ;; esac
+    for turn in $(seq $first "$turns"); do
+        column=0
+        for side in ours peer; do
+            describe "$job" $side "$turn"
+            now && begin=$now
+            output=$(in_guest $side "$line") || { echo "$output" >&2 && exit 1; }
+            now && rate=$((amount * 1000 / (now - begin)))
+            [ "$output" = "$expected" ] || { echo "$job of $side has printed: $output" >&2 && exit 1; }
+            echo "$job, turn $turn, $side: $rate"
+            case $job in *git_status | unpack) goal="0.9, better 2" ;; *) goal=0.9 ;; esac
+            [ "$turn" = 0 ] || add "$row" "$goal" $column "$rate"
+            column=1
+        done
     done
-    cat "$folder/$1/console"
-    echo "the guest of $1 does not run the job $job" >&2
-    exit 1
-}
-
-start ours
-start qemu
-for job in read-4k read-1m write-4k write-1m; do
-    warm_up ours
-    warm_up qemu
-    for _ in $(seq "$turns"); do
-        turn ours
-        add "$job, requests per second" 0.9 0 "$rate"
-        printf '%s: ours %s, ' "$job" "$rate"
-        turn qemu
-        add "$job, requests per second" 0.9 1 "$rate"
-        echo "qemu $rate"
-    done
-    touch "$folder/ours/share/$job.done" "$folder/qemu/share/$job.done"
 done
 show
