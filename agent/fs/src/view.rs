@@ -174,7 +174,7 @@ impl FileSystem for &View {
     }
 
     fn forget(&self, by: Context, node: u64, count: u64) {
-        self.peers().forgotten(node, count);
+        let count = self.peers().forgetting(&self.files, node, count);
         self.files.owners().into_iter().for_each(|mut owners| owners.forget(node));
         ignore_poison(self.pages.lock()).forget(node);
         self.files.host.forget(by, node, count);

@@ -71,8 +71,11 @@ impl Peers {
     /// The guest has renamed a file, with the `flags` of `renameat2(2)`.
     pub fn renamed(&mut self, _files: &Files, _from: (u64, &CStr), _to: (u64, &CStr), _flags: u32) {}
 
-    /// The guest has dropped `count` of the references that [`Self::found`] has counted.
-    pub fn forgotten(&mut self, _node: u64, _count: u64) {}
+    /// The guest has dropped `count` of the references that [`Self::found`] has counted. Returns how many the
+    /// library drops.
+    pub fn forgetting(&mut self, _files: &Files, _node: u64, count: u64) -> u64 {
+        count
+    }
 
     /// The guest has opened or created a file, or opened a folder (`O_DIRECTORY`). After an error the handle
     /// is closed, and the guest gets the error.
