@@ -24,7 +24,7 @@ pub fn unchanged(file: &str) -> std::io::Result<String> {
     let range = |line: &str| {
         let numbers: Vec<u32> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         match numbers.as_slice() {
-            [0, _, count @ 2..] => format!("0 0 1\n1 1 {}\n", count - 1),
+            [0, _, count @ (2..)] => format!("0 0 1\n1 1 {}\n", count - 1),
             [first, _, count] => format!("{first} {first} {count}\n"),
             _ => String::new(),
         }
