@@ -13,6 +13,7 @@
 #   tests/prerequisites.sh registry    a registry server, and the programs that set it up
 #   tests/prerequisites.sh postgres    the server that `postgres.sh` puts into an image
 #   tests/prerequisites.sh ceph        the servers and clients of Ceph, for suites
+#   tests/prerequisites.sh file-system the library with which pjdfstest is built
 #   tests/prerequisites.sh rig         the rig and the lab
 #   tests/prerequisites.sh build rig   both
 #
@@ -95,7 +96,7 @@ leave_to_user() {
     exit 3
 }
 
-[ $# -gt 0 ] || { echo "usage: $0 build|check|console|browser|demo|unit|api|package|images|registry|ceph|rig..." >&2; exit 2; }
+[ $# -gt 0 ] || { echo "usage: $0 build|check|console|browser|demo|unit|api|package|images|registry|ceph|file-system|rig..." >&2; exit 2; }
 for group in "$@"; do
     case $group in
     build)
@@ -180,6 +181,7 @@ for group in "$@"; do
         /usr/bin/python3 -c 'import rbd' 2>/dev/null || missing="$missing python3-rbd"
         program ip iproute2
         ;;
+    file-system) file /usr/include/sys/acl.h libacl1-dev ;;
     rig)
         program qemu-system-x86_64 qemu-system-x86
         program mmdebstrap mmdebstrap
@@ -193,7 +195,7 @@ for group in "$@"; do
         [ "$(id -u)" = 0 ] || program newuidmap uidmap
         ;;
     *)
-        echo "$0: unknown group '$group'; there are: build check console browser demo unit api package images registry ceph rig" >&2
+        echo "$0: unknown group '$group'; there are: build check console browser demo unit api package images registry ceph file-system rig" >&2
         exit 2
         ;;
     esac

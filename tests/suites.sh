@@ -12,7 +12,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
-paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough uplinks"
+paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough uplinks file-system"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
@@ -160,6 +160,12 @@ suite_system_calls() {
         local slow=hostile::a_device_with_a_misbehaving_driver
         test_in_rig "SKIP=$slow RUST_TEST_THREADS=1 sh tests/syscalls.sh $built"
     fi
+}
+
+suite_file_system() {
+    sh tests/prerequisites.sh file-system
+    sh tests/virtiofsd.sh
+    sh tests/file-system.sh "$programs" "$work"
 }
 
 suite_thin_pool() { test_in_rig "BLIXARD_POOL_DISK=/dev/vdb $built/thin_pool"; }
