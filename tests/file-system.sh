@@ -12,7 +12,8 @@ work=$(mktemp -d /var/tmp/file-system-XXXXXX)
 . tests/plain-guests.sh
 trap 'stop_guests; rm -rf "$work"' EXIT
 strip -o "$work/pjdfstest" "$tools/bin/pjdfstest"
-build_guest "$work/pjdfstest"
+# Tests run a copy of `sleep` under another name, with which busybox would end at once.
+build_guest "$work/pjdfstest" /bin/sleep
 
 code=0
 for daemon in stock root user; do
