@@ -5,6 +5,7 @@
 //! * [`modules`], [`root`], [`volumes`], [`devices`]: kernel modules, disks, mounts
 //! * [`mounts`], [`grow`]: further disks; file systems that grow with their disks
 //! * [`stack`]: volumes, copies, tmpfs and secrets at their paths
+//! * [`share_link`]: locks and changes of shared files
 //! * [`shortage`]: reports of full disks and of a lack of memory
 //! * [`modprobe`]: modules that programs need later
 //! * [`settings`]: kernel settings; [`conventions`]: files that containers have
@@ -60,6 +61,7 @@ mod root;
 mod root_files;
 mod secrets;
 mod settings;
+mod share_link;
 mod shortage;
 mod stack;
 mod streams;
@@ -172,6 +174,9 @@ fn main() -> ExitCode {
         }
         if std::env::args_os().next().is_some_and(|name| name == trial::PROGRAM) {
             return trial::main();
+        }
+        if std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with(share_link::PROGRAM)) {
+            return share_link::main();
         }
         if workload::is_placeholder(std::env::args()) {
             loop {

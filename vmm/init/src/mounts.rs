@@ -13,7 +13,7 @@ use nix::mount::{MsFlags, mount};
 
 use crate::devices::Disks;
 use crate::root::{self, MountedDisk};
-use crate::{console, modprobe, open_folder, shortage, sys};
+use crate::{console, modprobe, open_folder, share_link, shortage, sys};
 
 /// Time between two attempts to mount a virtio-fs device that the kernel has not found yet.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -85,7 +85,7 @@ impl Hidden {
             // The kernel loads the module by itself, unless the VM has no module image.
             let error = match attempt() {
                 Err(error) if Instant::now() < end => error,
-                mounted => return mounted,
+                mounted => return mounted.and_then(|top| share_link::start(&top).map(|()| top)),
             };
             match error.raw_os_error() {
                 Some(libc::EINVAL) => std::thread::sleep(PAUSE),

@@ -1,18 +1,25 @@
 //! Keeps the guest from caching many shared files.
 //!
-//! virtiofsd holds a descriptor for each inode in the guest's cache. That costs the host about 2 KiB, which
-//! it cannot reclaim. The guest gains little from them, because it looks up each name again after a second.
+//! The daemon holds a descriptor for each inode in the guest's cache. That costs the host about 2 KiB, which
+//! it cannot reclaim.
 
 use std::fs;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Time between two measurements.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The caches are dropped when they have gained so many inodes of shared files. Without its unit, the agent
-/// may be able to give virtiofsd only about twice as many descriptors.
-const GAIN_MAX: u64 = 10_000;
 const DROP_CACHES: &str = "/proc/sys/vm/drop_caches";
+
+/// The caches are dropped when they have gained so many inodes of shared files. The host has memory for about
+/// twice as many.
+static GAIN_MAX: AtomicU64 = AtomicU64::new(50_000);
+
+/// Lowers the limit for a daemon that has few descriptors.
+pub fn allow(count: u64) {
+    GAIN_MAX.fetch_min(count, Ordering::Relaxed);
+}
 
 /// Returns only if the kernel's files cannot be used.
 pub fn limit() -> io::Result<()> {
@@ -27,9 +34,10 @@ pub fn limit() -> io::Result<()> {
         if std::mem::replace(&mut all_before, all) == all {
             continue;
         }
-        let count = if all < GAIN_MAX { 0 } else { shared_inodes().unwrap_or(all).min(all) };
+        let gain_max = GAIN_MAX.load(Ordering::Relaxed);
+        let count = if all < gain_max { 0 } else { shared_inodes().unwrap_or(all).min(all) };
         least = count.min(least);
-        if count > least + GAIN_MAX {
+        if count > least + gain_max {
             // The first pass only ages the entries that were used recently.
             fs::write(DROP_CACHES, "2").and_then(|()| fs::write(DROP_CACHES, "2"))?;
             least = count;

@@ -18,6 +18,8 @@ use crate::console;
 use crate::grow::Growing;
 use crate::link::Link;
 
+pub use inodes::allow as allow_shared_inodes;
+
 /// Set if the host takes reports.
 static REPORTER: OnceLock<Reporter> = OnceLock::new();
 

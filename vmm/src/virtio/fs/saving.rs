@@ -35,7 +35,7 @@ impl FileSystem {
         }
         // A busy daemon would not reply to the request to stop, and the VM would fail.
         if !self.becomes_idle() {
-            return Err("its file daemon is still busy with a request of the guest");
+            return Err("its file daemon is still busy with a request, such as a wait for a lock");
         }
         self.attempt(Self::stop_queues).ok_or(FAILED)?;
         self.is_saved = self.attempt(|device| device.daemon.save(to.as_raw_fd())).ok_or(FAILED)?;
@@ -48,9 +48,10 @@ impl FileSystem {
     }
 
     fn becomes_idle(&self) -> bool {
-        // A vCPU may have stopped between a request and its kick.
-        self.started.iter().for_each(|started| daemon::notify(started.kick));
         (0..IDLE_CHECKS).any(|_| {
+            // A vCPU may have stopped between a request and its kick. A kick without a request also makes
+            // the daemon answer init, which always waits for it.
+            self.started.iter().for_each(|started| daemon::notify(started.kick));
             let is_idle = self.started.iter().all(Started::is_idle);
             if !is_idle {
                 socket::wait_readable(self.daemon.fd(), IDLE_PAUSE);
