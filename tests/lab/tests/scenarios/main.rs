@@ -19,6 +19,7 @@ mod from_nix;
 mod guest;
 mod kernels;
 mod lifecycle;
+mod locks;
 mod mesh;
 mod mishaps;
 mod mounts;
@@ -79,6 +80,7 @@ const ALL: &[&[Scenario]] = &[
     from_nix::ALL,
     guest::ALL,
     lifecycle::ALL,
+    locks::ALL,
     addresses::ALL,
     mesh::ALL,
     mishaps::ALL,

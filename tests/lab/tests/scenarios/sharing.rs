@@ -1,7 +1,8 @@
-//! Shared volumes and folders of the host, with real guests and Debian's virtiofsd.
+//! Shared volumes and folders of the host, with real guests.
 
 use blixard_lab::{Host, assert_no_traces, until};
 
+use crate::locks::copy_tools;
 use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
@@ -29,19 +30,18 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
     host.blixard(&["share", "add", "/home/ann/app"]).refused(4, &["chown"]);
     host.blixard(&["share", "add", "--read-only", "/home/ann"]).refused(4, &["guests have no right"]);
     host.sh("test ! -e /etc/blixard/shares/ann.json").good();
+    copy_tools(host, "/home/ann/app/tools", "flock");
     host.sh("chown -R 1234:1234 /home/ann").good();
     assert_eq!(host.blixard(&["share", "add", "/home/ann/app"]).good(), "app\n");
     host.blixard(&["share", "add", "--name", "app", "/home/ann/other"]).refused(4, &["/home/ann/app"]);
     host.blixard(&["volume", "create", "--shared", "--size", "16M", "files"]).good();
-    host.run_idle(
-        "a",
-        &["-v", "files:/files", "-v", "/home/ann/app/db/data:/data", "--share", "app/conf:/conf"],
-    );
+    let both = ["-v", "files:/files", "--share", "app/tools:/tools:ro"];
+    host.run_idle("a", &[&both[..], &["-v", "/home/ann/app/db/data:/data", "--share", "app/conf:/conf"]].concat());
     // The next agent must find the file system that this one has mounted.
     host.sh("systemctl restart blixard-agent").good();
-    host.run_idle("b", &["-v", "files:/files", "--share", "app:/app:ro"]);
+    host.run_idle("b", &[&["--share", "app:/app:ro"], &both[..]].concat());
 
-    take_turns_with_a_database(host);
+    take_turns_with_a_lock(host);
     use_the_volume(host);
     use_the_folder(host);
     host.blixard(&["fork", "a"]).refused(4, &["shared volumes"]);
@@ -53,22 +53,17 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
     host.blixard(&["restart", "-t", "0", "--wait", "ready", "b"]).refused(1, &["does not offer it"]);
 
     host.blixard(&["rm", "-f", "a", "b", "out"]).good();
-    until("the daemons have ended", || host.pids("virtiofsd").is_empty());
+    until("the daemons have ended", || host.pids("blixard-fs").is_empty());
     host.blixard(&["volume", "rm", "files"]).good();
     assert_no_traces();
     host.sh("test -e /home/ann/app/db/data/table").good();
 }
 
-fn take_turns_with_a_database(host: Host) {
-    // Only its content shows what `store` is, and it has none when it is opened.
-    let hold = "cd /files; exec 3<>store 4<>plain; printf 'SQLite format 3\\0' >&3; echo text >&4
-        sleep 600 </dev/null >/dev/null 2>&1 & echo $! >/holder; true <>store";
-    inside(host, "a", hold);
-    refused_inside(host, "b", "cd /files; true <>plain && cp store /copy || exit 9; true <>store", "busy");
-    until("b has the reason", || host.inspect("b")["reason"].to_string().contains("database store"));
-    inside(host, "a", "kill $(cat /holder); mkdir -m 777 /files/all");
-    inside(host, "b", "true <>/files/store");
-    let create = "umask 2; true <>/files/all/new.db; stat -c '%u:%g %a' /files/all/new.db";
+fn take_turns_with_a_lock(host: Host) {
+    inside(host, "a", "exec 3<>/files/lock; /tools/flock 3; sleep 600 </dev/null >/dev/null 2>&1 & echo $! >/holder");
+    assert_eq!(inside(host, "b", "/tools/flock -w 0.2 -E 42 /files/lock true || echo $?; ls /files"), "42\nlock\n");
+    inside(host, "a", "mkdir -m 777 /files/all; kill $(cat /holder)");
+    let create = "umask 2; /tools/flock /files/lock touch /files/all/new; stat -c '%u:%g %a' /files/all/new";
     assert_eq!(host.blixard(&["exec", "-u", "70:71", "b", "sh", "-ec", create]).good(), "70:71 664\n");
 }
 
@@ -105,7 +100,7 @@ fn use_the_folder(host: Host) {
     let script =
         "mkdir /again; mount -t virtiofs share-0 /again; mount -o remount,rw /again; touch /again/0/new";
     refused_inside(host, "b", script, "Read-only");
-    assert_eq!(host.sh("ps -o uid= -C virtiofsd | sort -u").good().trim(), "2100000000");
+    assert_eq!(host.sh("ps -o uid= -C blixard-fs | sort -u").good().trim(), "2100000000");
 }
 
 fn a_shared_volume_grows_while_a_vm_uses_it(host: Host) {
@@ -120,7 +115,9 @@ fn a_shared_volume_grows_while_a_vm_uses_it(host: Host) {
 fn the_host_holds_few_of_the_files_that_a_guest_has_seen(host: Host) {
     host.sh("set -e; mkdir -p /home/ann; cd /home/ann; seq 30000 | xargs touch; chown 1234:1234 .").good();
     host.blixard(&["share", "add", "/home/ann"]).good();
+    // With so few descriptors, the guest has to give files back.
+    host.sh("prlimit --nofile=20000 --pid $(systemctl show -P MainPID blixard-agent)").good();
     host.run_idle("a", &["--share", "ann:/many"]);
     assert_eq!(inside(host, "a", "find /many -type f | wc -l").trim(), "30000");
-    host.until("[ $(for pid in $(pgrep -x virtiofsd); do ls -f /proc/$pid/fd; done | wc -l) -lt 15000 ]");
+    host.until("[ $(for pid in $(pgrep -x blixard-fs); do ls -f /proc/$pid/fd; done | wc -l) -lt 15000 ]");
 }

@@ -3,6 +3,7 @@
 use blixard_lab::{Cluster, Host, STATE, assert_no_traces, eventually, until};
 use blixard_tests::search::{KNOWN, assert_no_secret};
 
+use crate::locks::copy_tools;
 use crate::moves::{SMALL, boot_id, until_empty};
 use crate::scenario::{Scenario, one_host, three_hosts};
 use crate::workers::only_on;
@@ -52,7 +53,7 @@ fn a_vm_is_paused_and_suspended_and_resumes_on_another_host(cluster: &Cluster) {
 
 fn until_asleep(host: Host) {
     eventually("the VM sleeps", || host.vm("web"), |vm| vm["asleep"] == true);
-    host.until("! pgrep -x blixard-vmm && ! pgrep -x virtiofsd");
+    host.until("! pgrep -x blixard-vmm && ! pgrep -x blixard-fs");
 }
 
 fn an_idle_vm_sleeps_and_answers_its_first_packet_and_exec(host: Host) {
@@ -155,7 +156,7 @@ fn a_vm_with_secrets_and_shared_files_sleeps_unless_it_has_them_open(host: Host)
     assert_eq!(files, "log\nnew\ndb\ndb\nlog\nlog\n");
     // `-perm -200` selects descriptors that are open for writing. They must not have O_APPEND (02000).
     host.until(
-        "blixard exec web true; for pid in $(pgrep -x virtiofsd); do
+        "blixard exec web true; for pid in $(pgrep -x blixard-fs); do
             find /proc/$pid/fd -lname '*/log' -perm -200 | sed s/fd/fdinfo/ | xargs -r cat
         done | grep -E '^flags:.*[04]001$'",
     );
@@ -166,11 +167,10 @@ fn a_vm_with_secrets_and_shared_files_sleeps_unless_it_has_them_open(host: Host)
 }
 
 fn a_guest_does_not_continue_with_open_files_that_it_has_lost(host: Host) {
-    run_with_shared_files(
-        host,
-        &[],
-        "mkdir /files/db; exec 3<>/files/db/LOCK 4</data/old 5<>/data/log 6>/files/db/table; exec sleep 9999",
-    );
+    copy_tools(host, "/srv/app/tools", "flock");
+    let script = "mkdir /files/db; exec 4</data/old 5<>/data/log 6>/files/db/table
+        echo one >&6; /tools/flock 6; exec sleep 9999";
+    run_with_shared_files(host, &["--share", "app/tools:/tools:ro"], script);
     let (boot, inside) = (boot_id(host, "web"), |script| host.exec("web", &["sh", "-ec", script]));
     inside(
         "echo kept >/data/temporary; setsid tail -f /dev/null </data/temporary >/dev/null 2>&1 & sleep 2; rm /data/temporary",
@@ -195,5 +195,5 @@ fn a_guest_does_not_continue_with_open_files_that_it_has_lost(host: Host) {
         .good();
     refused("the file db/table open, which has changed");
     host.blixard(&["kill", "web"]).good();
-    host.until("! pgrep -x virtiofsd");
+    host.until("! pgrep -x blixard-fs");
 }
