@@ -20,8 +20,8 @@ pub fn copy_tools(host: Host, folder: &str, programs: &str) {
         r#"set -e; mkdir -p {folder}/lib; cd {folder}
         for name in {programs}; do
             cp -L /usr/bin/$name $(ldd /usr/bin/$name | grep -o '/[^ ]*') lib
-            echo "#!/bin/sh
-            PYTHONHOME=/tools exec /tools/lib/ld-linux-x86-64.so.2 --library-path /tools/lib /tools/lib/$name \"\$@\"" >$name
+            load='PYTHONHOME=/tools exec /tools/lib/ld-linux-x86-64.so.2 --library-path /tools/lib'
+            printf '#!/bin/sh\n%s /tools/lib/%s "$@"\n' "$load" $name >$name
             chmod 755 $name
         done"#
     );
@@ -39,7 +39,10 @@ fn start(host: Host, vms: &[&str]) {
     host.blixard(&["share", "add", "/srv/app"]).good();
     host.blixard(&["volume", "create", "--shared", "--size", "16M", "files"]).good();
     for vm in vms {
-        host.run_idle(vm, &["-v", "files:/files", "--share", "app/data:/data", "--share", "app/tools:/tools:ro"]);
+        host.run_idle(
+            vm,
+            &["-v", "files:/files", "--share", "app/data:/data", "--share", "app/tools:/tools:ro"],
+        );
     }
 }
 
@@ -78,7 +81,11 @@ fn two_vms_and_the_host_lose_no_increment_and_no_row(host: Host) {
     assert_eq!(host.sh(&python("host", "check /data/journal.db")).good(), "ok 60\n");
 
     // A write-ahead log needs shared memory, so it has the connections of one machine.
-    inside(host, "a", "setsid /tools/python3 -S /tools/locks.py log_ahead /data/wal.db 9999 >/dev/null 2>&1 &");
+    inside(
+        host,
+        "a",
+        "setsid /tools/python3 -S /tools/locks.py log_ahead /data/wal.db 9999 >/dev/null 2>&1 &",
+    );
     host.until(&format!("test -e {DATA}/wal.db.open"));
     for who in ["b", "host"] {
         host.sh(&python(who, "log_ahead /data/wal.db 0")).refused(1, &["sqlite3.OperationalError"]);
@@ -152,7 +159,9 @@ fn watchers_in_a_guest_see_the_changes_of_others(host: Host) {
     on_host("for file in app.js deep/src/single; do echo saved >$file.swp; mv $file.swp $file; done");
     sees(&["create /data/app.js", "delete_self /data/deep/src/single"]);
     assert_eq!(inside(host, "a", "cat /data/app.js /data/deep/src/single"), "saved\nsaved\n");
-    on_host("mkdir new; ln -s new link; mv deep moved; echo 3 >moved/src/single; rm app.js; chmod 604 asleep");
+    on_host(
+        "mkdir new; ln -s new link; mv deep moved; echo 3 >moved/src/single; rm app.js; chmod 604 asleep",
+    );
     sees(&["create /data/new", "create /data/link", "delete /data/deep", "create /data/moved"]);
     sees(&["delete /data/app.js", "attrib /data/asleep"]);
     let files = inside(host, "a", "cd /data; ls; cat moved/src/single asleep; stat -c %a asleep");
@@ -177,6 +186,10 @@ fn watchers_in_a_guest_see_the_changes_of_others(host: Host) {
     sees(&["create /data/awake"]);
     assert_eq!(inside(host, "a", "cat /data/asleep"), "2\n");
 
-    let switches = "grep -h ^voluntary $(dirname $(grep -l 'shared files' /proc/1/task/*/comm | head -1))/status";
-    until("init rests", || inside(host, "a", &format!("a=$({switches}); sleep 2; [ \"$a\" != \"$({switches})\" ] || echo same")) == "same\n");
+    let switches =
+        "grep -h ^voluntary $(dirname $(grep -l 'shared files' /proc/1/task/*/comm | head -1))/status";
+    until("init rests", || {
+        inside(host, "a", &format!("a=$({switches}); sleep 2; [ \"$a\" != \"$({switches})\" ] || echo same"))
+            == "same\n"
+    });
 }

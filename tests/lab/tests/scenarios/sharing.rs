@@ -36,7 +36,10 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
     host.blixard(&["share", "add", "--name", "app", "/home/ann/other"]).refused(4, &["/home/ann/app"]);
     host.blixard(&["volume", "create", "--shared", "--size", "16M", "files"]).good();
     let both = ["-v", "files:/files", "--share", "app/tools:/tools:ro"];
-    host.run_idle("a", &[&both[..], &["-v", "/home/ann/app/db/data:/data", "--share", "app/conf:/conf"]].concat());
+    host.run_idle(
+        "a",
+        &[&both[..], &["-v", "/home/ann/app/db/data:/data", "--share", "app/conf:/conf"]].concat(),
+    );
     // The next agent must find the file system that this one has mounted.
     host.sh("systemctl restart blixard-agent").good();
     host.run_idle("b", &[&["--share", "app:/app:ro"], &both[..]].concat());
@@ -60,8 +63,15 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
 }
 
 fn take_turns_with_a_lock(host: Host) {
-    inside(host, "a", "exec 3<>/files/lock; /tools/flock 3; sleep 600 </dev/null >/dev/null 2>&1 & echo $! >/holder");
-    assert_eq!(inside(host, "b", "/tools/flock -w 0.2 -E 42 /files/lock true || echo $?; ls /files"), "42\nlock\n");
+    inside(
+        host,
+        "a",
+        "exec 3<>/files/lock; /tools/flock 3; sleep 600 </dev/null >/dev/null 2>&1 & echo $! >/holder",
+    );
+    assert_eq!(
+        inside(host, "b", "/tools/flock -w 0.2 -E 42 /files/lock true || echo $?; ls /files"),
+        "42\nlock\n"
+    );
     inside(host, "a", "mkdir -m 777 /files/all; kill $(cat /holder)");
     let create = "umask 2; /tools/flock /files/lock touch /files/all/new; stat -c '%u:%g %a' /files/all/new";
     assert_eq!(host.blixard(&["exec", "-u", "70:71", "b", "sh", "-ec", create]).good(), "70:71 664\n");
