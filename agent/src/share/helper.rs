@@ -93,8 +93,6 @@ pub(super) fn give_up_root() -> io::Result<()> {
     unistd::setsid()?;
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWNET)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-    // The daemon keeps a descriptor in /proc. That must lead to no other process, and to no kernel setting.
-    mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), Some("subset=pid,hidepid=ptraceable"))?;
     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
     // The agent answers when it has written the maps of ids.
     unistd::write(io::stderr(), &[0])?;
