@@ -57,6 +57,11 @@ impl Changes {
         let mut taken = Vec::new();
         while let Some((number, place)) = self.queue.pop_front() {
             let Some(place) = place else {
+                if !taken.is_empty() {
+                    // The comparison would find these changes again.
+                    self.queue.push_front((number, None));
+                    break;
+                }
                 self.compares_all = false;
                 let places = names.nodes().values().flat_map(|node| node.places.iter().cloned());
                 for place in places.chain([(ROOT_ID, c".".to_owned())]) {

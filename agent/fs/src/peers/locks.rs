@@ -13,8 +13,8 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, flock};
 use serde::{Deserialize, Serialize};
 
+use super::host_lock;
 use super::ranges::{END, Lock, Ranges};
-use super::{host_lock, upgrade};
 use crate::files::Files;
 
 /// Locks use memory of the host's kernel, and each locked file a descriptor.
@@ -48,7 +48,6 @@ impl Locked {
         // Another owner may need a lock for reading.
         let wider = (access == OFlags::WRONLY).then(|| files.open(wish.node, libc::O_RDWR).ok());
         let (file, is_writable) = (wider.flatten().unwrap_or(file), access != OFlags::RDONLY);
-        upgrade::check_no_older_writer(&file)?;
         Ok(Self { file, is_writable, is_memory: wish.is_memory, ranges: Ranges::default() })
     }
 
@@ -106,7 +105,6 @@ impl Locks {
         let full = || Err(io::Error::from_raw_os_error(libc::ENOLCK));
         if wish.is_flock {
             let file = files.of_handle(wish.node, wish.lock.handle)?;
-            upgrade::check_no_older_writer(&file)?;
             // Linux drops the old lock even if it cannot give the new one.
             self.flocks.remove(&wish.lock.handle);
             let operation = match wish.lock.is_exclusive {

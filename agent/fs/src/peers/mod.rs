@@ -16,7 +16,6 @@ mod pretence;
 mod ranges;
 #[cfg(test)]
 mod tests;
-mod upgrade;
 mod waiting;
 mod watch;
 

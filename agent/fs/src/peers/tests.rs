@@ -209,14 +209,6 @@ fn a_suspended_guest_continues_only_with_its_locks() {
 }
 
 #[test]
-fn a_database_that_a_vm_of_the_last_release_has_open_gets_no_lock() {
-    let (file, mut guest) = (tempfile::NamedTempFile::new().unwrap(), Guest::new());
-    host_lock::set(file.as_file(), libc::F_RDLCK, (1 << 62) + 9, (1 << 62) + 9).unwrap();
-    let wish = part(guest.open(file.path(), libc::O_RDWR), 0, 0, false);
-    assert_eq!(guest.take(wish), Err(libc::EAGAIN));
-}
-
-#[test]
 fn the_changes_of_others_are_repeated_and_found_again_after_a_loss() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();

@@ -36,11 +36,18 @@ def count(path, name, parties):
         time.sleep(0.01)
 
 
-def insert(path, name, parties):
+def connect(path, timeout):
     import sqlite3
 
+    # SQLite would create a file that only this user can write.
+    if not os.path.exists(path):
+        open(path, "a").close()
+    return sqlite3.connect(path, timeout=timeout, isolation_level=None)
+
+
+def insert(path, name, parties):
+    database = connect(path, 600)
     meet(path, name, parties)
-    database = sqlite3.connect(path, timeout=600, isolation_level=None)
     database.execute("create table if not exists rows (writer, text)")
     for _ in range(20):
         database.execute("insert into rows values (?, randomblob(3000))", (name,))
@@ -48,22 +55,18 @@ def insert(path, name, parties):
 
 
 def log_ahead(path, seconds):
-    import sqlite3
-
-    database = sqlite3.connect(path, timeout=1, isolation_level=None)
+    database = connect(path, 1)
     database.execute("pragma journal_mode=wal")
     database.execute("create table if not exists rows (writer, text)")
     database.execute("insert into rows values ('wal', randomblob(3000))")
     if float(seconds):
-        sqlite3.connect(path, isolation_level=None).execute("insert into rows values ('wal', 0)")
+        connect(path, 1).execute("insert into rows values ('wal', 0)")
         open(f"{path}.open", "w").close()
         time.sleep(float(seconds))
 
 
 def check(path):
-    import sqlite3
-
-    database = sqlite3.connect(path)
+    database = connect(path, 1)
     print(*database.execute("select * from pragma_integrity_check, (select count(*) from rows)").fetchone())
 
 
