@@ -17,9 +17,9 @@ sh tests/prerequisites.sh unit
 # Tests kill nodes and agents. So counters are kept in mapped files (%c) instead of being written at the exit.
 export RUSTFLAGS="${RUSTFLAGS:-} -Cllvm-args=-runtime-counter-relocation" LLVM_PROFILE_FILE_NAME='blixard-%2m%c.profraw'
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_RUNNER="$PWD/tests/own-network.sh"
-# Tests of the agent start netd.
+# Tests of the agent start netd and blixard-fs.
 packages="-p blixard-node -p blixard-state -p blixard-agent -p blixard-simulation -p blixard-netd"
-packages="$packages -p blixard-auth -p blixard-consensus -p blixard-telemetry"
+packages="$packages -p blixard-auth -p blixard-consensus -p blixard-telemetry -p blixard-fs"
 failed=0
 $cargo llvm-cov clean --profraw-only
 # shellcheck disable=SC2086 # a list of words
