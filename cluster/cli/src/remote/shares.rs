@@ -32,7 +32,7 @@ pub struct Sharing {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
     Here,
-    /// It can, and is meant to continue on another host if this one fails. A shared folder would prevent that.
+    /// It can, and is meant to continue on another host if this one fails. A share would prevent that.
     Movable,
     /// It does not, for this reason.
     Away(String),

@@ -149,8 +149,8 @@ fn on_volumes(wanted: &mut Wanted, base: &Path, site: &Site) -> Result<(), CliEr
     Ok(())
 }
 
-/// The volumes that folders have, and new ones for the copies that the file asks for or that VMs have on their
-/// disks.
+/// The volumes that folders have, and new ones for the copies that the file asks for or that VMs have on
+/// their disks.
 fn folder_volumes(wanted: &Wanted, base: &Path, site: &Site) -> Result<FolderVolumes, Obstacle> {
     let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volume_names());
     let mut with_data: BTreeSet<String> = volumes.names().cloned().collect();
