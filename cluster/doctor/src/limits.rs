@@ -20,7 +20,7 @@ pub struct Limit {
 }
 
 /// Each VM has a process with a thread for each vCPU and device, open files, namespaces and addresses.
-pub const LIMITS: [Limit; 8] = [
+pub const LIMITS: [Limit; 9] = [
     Limit { check: "pid_max", least: 65_536, settings: &[("kernel.pid_max", 4_194_304)] },
     Limit { check: "threads-max", least: 65_536, settings: &[("kernel.threads-max", 4_194_304)] },
     Limit { check: "file-max", least: 1_000_000, settings: &[("fs.file-max", 4_000_000)] },
@@ -28,6 +28,8 @@ pub const LIMITS: [Limit; 8] = [
     Limit { check: "files of a process", least: 1_048_576, settings: &[("fs.nr_open", 1_048_576)] },
     // The agent's guard needs one. All services that run as root share them.
     Limit { check: "inotify", least: 128, settings: &[("fs.inotify.max_user_instances", 1024)] },
+    // Without one for each shared folder or volume of a VM, its guest gets no events for changes.
+    Limit { check: "fanotify", least: 1024, settings: &[("fs.fanotify.max_user_groups", 16_384)] },
     Limit { check: "network namespaces", least: 2048, settings: &[("user.max_net_namespaces", 2_097_152)] },
     Limit {
         check: "neighbour table",
