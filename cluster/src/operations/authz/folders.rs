@@ -34,7 +34,12 @@ pub enum HostUser {
     /// It calls over the network, or through another node.
     None,
     /// The kernel of this node's host has named it.
-    Known { uid: u32, node: Arc<str> },
+    Known {
+        /// Its number there.
+        uid: u32,
+        /// The name of the node.
+        node: Arc<str>,
+    },
     /// The node itself.
     Node,
 }
