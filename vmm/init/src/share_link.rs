@@ -59,9 +59,13 @@ fn serve(top: &File, greeted: impl FnOnce()) -> io::Result<()> {
     greeted();
     let mut buffer = [0; WORK_BYTES as usize];
     loop {
-        let work = next(top, &mut buffer)?;
+        let work = match next(top, &mut buffer) {
+            // Locks wait for this thread, so it has to outlast a shortage.
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => continue,
+            work => work?,
+        };
         for waiter in work.waiters.iter().filter(|waiter| has_signal(waiter.thread)) {
-            tell(top, INTERRUPT, waiter.request)?;
+            let _comes_again = tell(top, INTERRUPT, waiter.request);
         }
         work.changes.iter().for_each(|change| repeat(top, change));
     }

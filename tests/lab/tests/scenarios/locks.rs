@@ -32,17 +32,17 @@ pub fn copy_tools(host: Host, folder: &str, programs: &str) {
 fn start(host: Host, vms: &[&str]) {
     copy_tools(host, "/srv/app/tools", "flock python3");
     std::fs::write("/srv/app/tools/locks.py", include_str!("locks.py")).unwrap();
-    let script = "set -e; cd /srv/app; mkdir -m 777 data; cp -a /usr/lib/python3.* tools/lib
+    let script = "set -e; cd /srv/app; mkdir -m 777 data; mkdir -p outer/inner; echo 1 >conf
+        cp -a /usr/lib/python3.* tools/lib
         cp -L $(ldd tools/lib/python3.*/lib-dynload/_{sqlite3,ctypes}.* | grep -o '=> /[^ ]*' | cut -c4- | sort -u) tools/lib
         chown -hR 1234:1234 .";
     host.sh(script).good();
     host.blixard(&["share", "add", "/srv/app"]).good();
     host.blixard(&["volume", "create", "--shared", "--size", "16M", "files"]).good();
+    let parts = ["data:/data", "tools:/tools:ro", "outer:/outer", "outer/inner:/inner", "conf:/conf"];
+    let shares = parts.map(|part| format!("--share=app/{part}"));
     for vm in vms {
-        host.run_idle(
-            vm,
-            &["-v", "files:/files", "--share", "app/data:/data", "--share", "app/tools:/tools:ro"],
-        );
+        host.run_idle(vm, &[&["-v", "files:/files"][..], &shares.each_ref().map(String::as_str)].concat());
     }
 }
 
@@ -143,7 +143,7 @@ fn watchers_in_a_guest_see_the_changes_of_others(host: Host) {
     start(host, &["a", "b"]);
     let on_host = |script: &str| host.sh(&format!("set -e; cd {DATA}; {script}")).good();
     on_host("mkdir -p deep/src; echo 1 >app.js; echo 1 >deep/src/single; echo 1 >asleep; chown -R 1234 .");
-    let watch = "/tools/python3 -S /tools/locks.py watch /data /files /data/deep/src/single";
+    let watch = "/tools/python3 -S /tools/locks.py watch /data /files /conf /data/deep/src/single";
     inside(host, "a", &format!("setsid {watch} >/events 2>&1 &"));
     let sees = |events: &[&str]| {
         let has_all = |seen: &String| events.iter().all(|event| seen.lines().any(|line| line == *event));
@@ -167,6 +167,12 @@ fn watchers_in_a_guest_see_the_changes_of_others(host: Host) {
     let files = inside(host, "a", "cd /data; ls; cat moved/src/single asleep; stat -c %a asleep");
     assert_eq!(files, "asleep\nlink\nmoved\nnew\n3\n1\n604\n");
     assert_eq!(on_host("ls; cat moved/src/single"), "asleep\nlink\nmoved\nnew\n3\n");
+
+    on_host("echo longer >../conf");
+    sees(&["modify /conf"]);
+    // The guest caches a file separately for each of two mounts that overlap.
+    inside(host, "a", "echo 1 >/inner/file; cat /outer/inner/file; echo longer >/inner/file");
+    until("both mounts agree", || inside(host, "a", "cat /conf /outer/inner/file") == "longer\nlonger\n");
 
     inside(host, "b", "echo b >/files/upload");
     sees(&["create /files/upload", "close_write /files/upload"]);
