@@ -1,9 +1,9 @@
 #!/bin/sh
-# Unpacks Debian 13's virtiofsd with its libraries, unless this machine has the program. Benchmarks compare with
-# it, old releases need it, and it judges the VMM's side of vhost-user. The script needs root, and does not
-# change this machine's packages or their lists.
+# Unpacks Debian 13's virtiofsd with its libraries, unless this machine has the program. Benchmarks compare
+# with it, old releases need it, and it judges the VMM's side of vhost-user. The script needs root, and does
+# not change this machine's packages or their lists.
 set -eu
-# Not below `target`: an old agent runs the program as another user, who may not be able to enter the source tree.
+# Not below `target`: an old agent runs it as another user, who may not be able to enter the source tree.
 folder=/var/cache/blixard-tests/virtiofsd
 [ ! -x /usr/libexec/virtiofsd ] && [ ! -x $folder/virtiofsd ] || exit 0
 umask 022
