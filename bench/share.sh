@@ -16,6 +16,7 @@ work=$folder
 # shellcheck source=../tests/plain-guests.sh
 . "$here/../tests/plain-guests.sh"
 trap 'stop_guests; rm -rf "$folder"' EXIT
+trap 'exit 1' INT TERM
 
 # A repository with files of up to 4 KiB, 20 in a folder, and an archive of them.
 mkdir "$folder/files"

@@ -11,6 +11,7 @@ version=0.2.2 tools=$PWD/target/pjdfstest
 work=$(mktemp -d /var/tmp/file-system-XXXXXX)
 . tests/plain-guests.sh
 trap 'stop_guests; rm -rf "$work"' EXIT
+trap 'exit 1' INT TERM
 strip -o "$work/pjdfstest" "$tools/bin/pjdfstest"
 # Tests run a copy of `sleep` under another name, with which busybox would end at once.
 build_guest "$work/pjdfstest" /bin/sleep

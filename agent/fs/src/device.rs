@@ -28,6 +28,8 @@ use crate::view::View;
 /// Indirect descriptors, event indexes, the protocol's own features, and version 1 of virtio.
 const FEATURES: u64 = 1 << 28 | 1 << 29 | 1 << 30 | 1 << 32;
 const QUEUE_SIZE_MAX: usize = 32_768;
+/// After so many rounds of requests, other events get their turn.
+const ROUNDS_MAX: usize = 16;
 /// Events. The library uses the number after those of the queues.
 const URGENT: u16 = 0;
 const REQUESTS: u16 = 1;
@@ -37,7 +39,7 @@ const AGAIN: u16 = 4;
 struct Device {
     queues: Mutex<Queues>,
     server: Arc<Server<&'static View>>,
-    /// Signals requests that have arrived without a kick. Other events get their turn before them.
+    /// Signals requests that have arrived without a kick.
     again: EventFd,
     /// The thread that writes or reads the saved state.
     transfer: Mutex<Option<JoinHandle<io::Result<()>>>>,
@@ -85,7 +87,12 @@ impl Device {
                 if event == AGAIN {
                     self.again.read()?;
                 }
-                has_more = queues.serve_requests(&mut requests.get_mut())?;
+                for _ in 0..ROUNDS_MAX {
+                    has_more = queues.serve_requests(&mut requests.get_mut())?;
+                    if !has_more {
+                        break;
+                    }
+                }
             }
             _ => {}
         }

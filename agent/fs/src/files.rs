@@ -1,12 +1,8 @@
 //! The host's files behind the numbers that the guest uses: a node for each inode that it knows, and a handle
 //! for each that it has open.
-//!
-//! The daemon's working folder is its `/proc/self/fd`, so the number of a descriptor is a path to its file.
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
-use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 
 use blixard_util::locks::ignore_poison;
@@ -46,17 +42,12 @@ impl ZeroCopyWriter for Borrower {
     }
 }
 
-/// A path that leads to an open file, also after it was moved. Reading it as a link gives the file's place
-/// below the root.
-pub fn link_to(file: impl AsFd) -> PathBuf {
-    file.as_fd().as_raw_fd().to_string().into()
-}
-
 impl Files {
     /// Nodes and handles together use at most so many `descriptors`.
     pub fn new(descriptors: u64, owners: Option<Owners>) -> io::Result<Self> {
         let attributes = XattrMap::try_from(ONLY_USER_ATTRIBUTES);
         let config = Config {
+            // The working folder is the daemon's `/proc/self/fd`.
             proc_sfd_rawfd: Some(File::open(".")?),
             guest_fd_limit: descriptors,
             xattr: true,

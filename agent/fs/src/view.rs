@@ -19,7 +19,7 @@ use virtiofsd::fuse::{Attr, SetattrIn};
 use virtiofsd::passthrough::PassthroughFs;
 
 use crate::files::{Files, daemon};
-use crate::owners::{self, ATTRIBUTE, Owners};
+use crate::owners::{self, ATTRIBUTE};
 use crate::pages::Pages;
 use crate::peers::Peers;
 
@@ -50,8 +50,7 @@ impl View {
         ignore_poison(self.peers.lock())
     }
 
-    fn shown(&self, node: u64, host: Attr) -> (Attr, Duration) {
-        let attr = self.files.for_guest(node, host);
+    fn with_timeout(&self, node: u64, attr: Attr) -> (Attr, Duration) {
         // A write removes these bits, and its reply cannot say so.
         let is_privileged = attr.mode & S_IFMT == S_IFREG && attr.mode & (S_ISUID | S_ISGID) != 0;
         let timeout = self.peers().timeout(node, &attr);
@@ -59,9 +58,12 @@ impl View {
     }
 
     fn entry(&self, parent: u64, name: &CStr, host: Entry) -> Entry {
-        let entry_timeout = self.peers().found(&self.files, parent, name, host.inode, &host.attr);
-        let (attr, attr_timeout) = self.shown(host.inode, host.attr);
-        Entry { attr, attr_timeout, entry_timeout, ..host }
+        self.with_timeouts(parent, name, Entry { attr: self.files.for_guest(host.inode, host.attr), ..host })
+    }
+
+    fn with_timeouts(&self, parent: u64, name: &CStr, entry: Entry) -> Entry {
+        let entry_timeout = self.peers().found(&self.files, parent, name, entry.inode, &entry.attr);
+        Entry { attr_timeout: self.with_timeout(entry.inode, entry.attr).1, entry_timeout, ..entry }
     }
 
     /// Calls `create` with the ids and the mode for the host. `mode` includes the kind of file.
@@ -76,10 +78,10 @@ impl View {
             return Ok(self.entry(parent, name, create(by, mode, extensions)?));
         };
         let entry = create(daemon(), mode & S_IFMT | owners::on_host(mode), Extensions::default())?;
-        let owned = owners.created(&self.files.host, by, parent, entry.inode, mode);
+        let owned = owners.created(&self.files.host, by, parent, &entry, mode);
         drop(owners);
-        match owned.and_then(|()| self.files.host.getattr(by, entry.inode, None)) {
-            Ok((attr, _)) => Ok(self.entry(parent, name, Entry { attr, ..entry })),
+        match owned {
+            Ok(attr) => Ok(self.with_timeouts(parent, name, Entry { attr, ..entry })),
             Err(error) => {
                 self.files.host.forget(by, entry.inode, 1);
                 Err(error)
@@ -180,8 +182,8 @@ impl FileSystem for &View {
         self.files.host.forget(by, node, count);
     }
 
-    fn getattr(&self, by: Context, node: u64, _: Option<u64>) -> io::Result<(Attr, Duration)> {
-        Ok(self.shown(node, self.files.host.getattr(by, node, None)?.0))
+    fn getattr(&self, _: Context, node: u64, _: Option<u64>) -> io::Result<(Attr, Duration)> {
+        Ok(self.with_timeout(node, self.files.attributes(node)?))
     }
 
     fn setattr(
@@ -190,13 +192,13 @@ impl FileSystem for &View {
         node: u64,
         to: SetattrIn,
         handle: Option<u64>,
-        mut valid: SetattrValid,
+        valid: SetattrValid,
     ) -> io::Result<(Attr, Duration)> {
-        if let Some(mut owners) = self.files.owners() {
-            owners.change(&self.files.host, node, &to, valid)?;
-            valid.remove(Owners::PARTS);
-        }
-        Ok(self.shown(node, self.files.host.setattr(by, node, to, handle, valid)?.0))
+        let attr = match self.files.owners() {
+            Some(mut owners) => owners.change(&self.files.host, (node, handle), to, valid)?,
+            None => self.files.host.setattr(by, node, to, handle, valid)?.0,
+        };
+        Ok(self.with_timeout(node, attr))
     }
 
     fn symlink(

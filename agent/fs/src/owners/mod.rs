@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use std::io;
 
 use libc::{ENODATA, EOPNOTSUPP, EPERM, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID, S_ISUID};
-use virtiofsd::filesystem::{Context, FileSystem, GetxattrReply, SetxattrFlags};
+use virtiofsd::filesystem::{Context, Entry, FileSystem, GetxattrReply, SetxattrFlags};
 use virtiofsd::fuse::{Attr, SetattrIn, SetattrValid};
 use virtiofsd::passthrough::PassthroughFs;
 use virtiofsd::soft_idmap::Id;
@@ -18,6 +18,8 @@ use record::{Owner, PERMISSIONS, Record};
 
 /// The name of the attribute. No guest can read or set it.
 pub const ATTRIBUTE: &CStr = c"user.blixard.owner";
+/// The parts of a change that the host must not get as they are.
+const OWNER: SetattrValid = SetattrValid::MODE.union(SetattrValid::UID).union(SetattrValid::GID);
 const RECORD_BYTES_MAX: u32 = 64;
 const REMEMBERED_MAX: usize = 65_536;
 
@@ -42,6 +44,11 @@ fn attributes(files: &PassthroughFs, node: u64) -> io::Result<Attr> {
     Ok(files.getattr(daemon(), node, None)?.0)
 }
 
+/// Without a record, the guest sees the host's ids, as a container does.
+fn shown(record: Option<Record>, host: &Attr) -> Owner {
+    record.map_or(Owner::of(host), |record| record.shown(host.mode & PERMISSIONS))
+}
+
 fn is(error: &io::Error, number: i32) -> bool {
     error.raw_os_error() == Some(number)
 }
@@ -60,7 +67,11 @@ impl Owners {
 
     /// Turns the host's attributes of a node into the guest's.
     pub fn show(&mut self, files: &PassthroughFs, node: u64, host: Attr) -> Attr {
-        let Owner { uid, gid, mode } = self.owner(files, node, &host);
+        let owner = shown(self.record(files, node, &host), &host);
+        self.give(node, host, owner)
+    }
+
+    fn give(&mut self, node: u64, host: Attr, Owner { uid, gid, mode }: Owner) -> Attr {
         if host.mode & S_IFMT == S_IFREG && mode & (S_ISUID | S_ISGID) != 0 {
             self.privileged.insert(node);
         }
@@ -72,61 +83,82 @@ impl Owners {
         self.privileged.remove(&node);
     }
 
-    /// Without a record, the guest sees the host's ids, as a container does.
-    fn owner(&self, files: &PassthroughFs, node: u64, host: &Attr) -> Owner {
-        let real = Owner::of(host);
+    /// This takes three system calls, so each request does it only once for a file.
+    fn record(&self, files: &PassthroughFs, node: u64, host: &Attr) -> Option<Record> {
         // The guest has only the user's rights to other files, whatever their records say.
-        if real.uid != self.user {
-            return real;
+        if host.uid.into_inner() != self.user {
+            return None;
         }
-        let read = || files.getxattr(daemon(), node, ATTRIBUTE, RECORD_BYTES_MAX);
-        let record = match takes_attributes(host).and_then(|()| read()) {
+        match takes_attributes(host)
+            .and_then(|()| files.getxattr(daemon(), node, ATTRIBUTE, RECORD_BYTES_MAX))
+        {
             Ok(GetxattrReply::Value(bytes)) => Record::parse(&bytes),
             Err(error) if is(&error, EOPNOTSUPP) => self.remembered.get(&host.ino).copied(),
             _ => None,
-        };
-        record.map_or(real, |record| record.shown(real.mode))
+        }
     }
 
-    /// Gives a new `node` in the folder `parent` to its creator. `mode` is what the guest has asked for.
+    /// Gives a `new` file in the folder `parent` to its creator, and returns its attributes for the guest.
+    /// `mode` is what the guest has asked for.
     pub fn created(
         &mut self,
         files: &PassthroughFs,
         by: Context,
         parent: u64,
-        node: u64,
+        new: &Entry,
         mode: u32,
-    ) -> io::Result<()> {
-        let folder = self.owner(files, parent, &attributes(files, parent)?);
+    ) -> io::Result<Attr> {
+        let folder = Owner::of(&self.show(files, parent, attributes(files, parent)?));
         let guest = Owner { uid: by.uid.into_inner(), gid: by.gid.into_inner(), mode }.inheriting(folder);
-        self.store(files, node, &attributes(files, node)?, guest, true)
+        self.remembered.remove(&new.attr.ino);
+        if guest == Owner::of(&new.attr) {
+            return Ok(new.attr);
+        }
+        self.store(files, new.inode, &new.attr, guest, true)?;
+        Ok(self.give(new.inode, attributes(files, new.inode)?, guest))
     }
 
     /// Removes the set-uid and set-gid bits, because the guest changes the content.
     pub fn revoke(&mut self, files: &PassthroughFs, node: u64) -> io::Result<()> {
-        if !self.privileged.remove(&node) {
-            return Ok(());
+        if self.privileged.remove(&node) {
+            self.change_owner(files, node, &SetattrIn::default(), SetattrValid::KILL_SUIDGID)?;
         }
-        self.change(files, node, &SetattrIn::default(), SetattrValid::KILL_SUIDGID)
+        Ok(())
     }
 
-    /// Does the part of a change that concerns owner and mode, and leaves the rest to the caller.
+    /// Changes any attributes, and returns them for the guest.
     pub fn change(
+        &mut self,
+        files: &PassthroughFs,
+        (node, handle): (u64, Option<u64>),
+        to: SetattrIn,
+        valid: SetattrValid,
+    ) -> io::Result<Attr> {
+        let owner = self.change_owner(files, node, &to, valid)?;
+        let (host, _) = files.setattr(daemon(), node, to, handle, valid - OWNER)?;
+        Ok(match owner {
+            Some(owner) => self.give(node, host, owner),
+            None => self.show(files, node, host),
+        })
+    }
+
+    /// Returns the new owner and mode if the change concerns them.
+    fn change_owner(
         &mut self,
         files: &PassthroughFs,
         node: u64,
         to: &SetattrIn,
         valid: SetattrValid,
-    ) -> io::Result<()> {
-        let is_asked = valid.intersects(Self::PARTS);
-        if !is_asked && !valid.contains(SetattrValid::KILL_SUIDGID) {
-            return Ok(());
+    ) -> io::Result<Option<Owner>> {
+        if !valid.intersects(OWNER | SetattrValid::KILL_SUIDGID) {
+            return Ok(None);
         }
         let host = attributes(files, node)?;
-        let before = self.owner(files, node, &host);
+        let record = self.record(files, node, &host);
+        let before = shown(record, &host);
         let after = before.changed(to, valid);
-        if !is_asked && (after == before || host.uid.into_inner() != self.user) {
-            return Ok(());
+        if !valid.intersects(OWNER) && (after == before || host.uid.into_inner() != self.user) {
+            return Ok(None);
         }
         // In both calls the host checks that the file is the user's, and notes the time of the change.
         let kind = host.mode & S_IFMT;
@@ -134,14 +166,14 @@ impl Owners {
         let real =
             SetattrIn { uid: self.user.into(), mode: on_host(kind | after.mode), ..SetattrIn::default() };
         let (host, _) = files.setattr(daemon(), node, real, None, part)?;
-        // An owner that is lost with the VM would make a database unreadable at the next start.
-        let may_be_lost =
-            (after.uid, after.gid) == (before.uid, before.gid) || takes_attributes(&host).is_err();
-        self.store(files, node, &host, after, may_be_lost)
+        if shown(record, &host) != after {
+            // An owner that is lost with the VM would make a database unreadable at the next start.
+            let may_be_lost =
+                (after.uid, after.gid) == (before.uid, before.gid) || takes_attributes(&host).is_err();
+            self.store(files, node, &host, after, may_be_lost)?;
+        }
+        Ok(Some(after))
     }
-
-    /// The parts of a change that [`Self::change`] makes.
-    pub const PARTS: SetattrValid = SetattrValid::MODE.union(SetattrValid::UID).union(SetattrValid::GID);
 
     fn store(
         &mut self,
@@ -152,9 +184,6 @@ impl Owners {
         may_be_lost: bool,
     ) -> io::Result<()> {
         let record = Record { guest, host_mode: host.mode & PERMISSIONS };
-        if self.owner(files, node, host) == guest {
-            return Ok(());
-        }
         let write = || {
             if guest == Owner::of(host) {
                 return files.removexattr(daemon(), node, ATTRIBUTE);
