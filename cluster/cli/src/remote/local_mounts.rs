@@ -2,7 +2,7 @@
 
 use blixard_api::attachments::Attachments;
 use blixard_api::endpoint;
-use blixard_api::placement::Placement;
+use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_manifest::local::folder::Folder;
 use blixard_workflow::error::unless;
 
@@ -14,6 +14,8 @@ use crate::error::CliError;
 /// The VM that gets the folders.
 pub struct Receiver<'a> {
     pub placement: &'a Placement,
+    /// What was chosen for the loss of its node.
+    pub on_node_loss: Option<OnNodeLoss>,
     /// Its node, if it has one already.
     pub node: Option<&'a String>,
     /// The user waits for its end, so a copy of the system's logs serves it.
@@ -37,7 +39,7 @@ pub async fn attach(
             nodes.extend(volume.filter(|volume| volume.storage.is_none()).and_then(|volume| volume.node));
         }
     }
-    let (reach, mut copied) = (sharing.reach(vm.placement, nodes.iter()), Vec::new());
+    let (reach, mut copied) = (sharing.reach(vm.placement, vm.on_node_loss, nodes.iter()), Vec::new());
     for folder in folders {
         let Folder { from, to, read_only, asks_copy, .. } = folder;
         if let Some(share) = sharing.locate(&reach, from, to, *read_only).filter(|_| !asks_copy) {

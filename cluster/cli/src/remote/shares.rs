@@ -61,8 +61,14 @@ impl Sharing {
         self.list.has_virtiofsd
     }
 
-    /// Where a VM with this placement runs. `nodes` are those that have it or its volumes already.
-    pub fn reach<'a>(&self, placement: &Placement, mut nodes: impl Iterator<Item = &'a String>) -> Reach {
+    /// Where a VM with this placement runs. `chosen` is what its user wants at the loss of a node, and `nodes`
+    /// are those that have it or its volumes already.
+    pub fn reach<'a>(
+        &self,
+        placement: &Placement,
+        chosen: Option<OnNodeLoss>,
+        mut nodes: impl Iterator<Item = &'a String>,
+    ) -> Reach {
         let own = self.list.node.as_str();
         let holds = |labels: &BTreeMap<String, String>| {
             let label =
@@ -77,7 +83,7 @@ impl Sharing {
             Reach::Away(format!("the VM or its volume is on node {other}"))
         } else if !self.labels.as_ref().is_none_or(holds) {
             Reach::Away(format!("the constraints of the VM exclude node {own}"))
-        } else if placement.on_node_loss == OnNodeLoss::Restart {
+        } else if chosen == Some(OnNodeLoss::Restart) {
             Reach::Movable
         } else {
             Reach::Here
@@ -183,7 +189,7 @@ mod tests {
         let list = ShareList { node: "one".into(), ..ShareList::default() };
         let local = Sharing { list, is_local: true, labels: Some([("disk".into(), "ssd".into())].into()) };
         let shared = |sharing: &Sharing, placement: &Placement, node: &str| {
-            let reach = sharing.reach(placement, [node.to_owned()].iter());
+            let reach = sharing.reach(placement, None, [node.to_owned()].iter());
             [false, true]
                 .map(|read_only| sharing.locate(&reach, "/srv/a".as_ref(), "/a", read_only).is_some())
         };
@@ -193,8 +199,9 @@ mod tests {
         assert_eq!(shared(&local, &only("disk=ssd"), "one"), [true, true]);
         assert_eq!(shared(&local, &only("node=two"), "one"), [false, false]);
         assert_eq!(shared(&local, &free, "two"), [false, false]);
-        let movable = Placement { on_node_loss: OnNodeLoss::Restart, ..free.clone() };
-        assert_eq!(shared(&local, &movable, "one"), [true, false]);
+        let movable = local.reach(&free, Some(OnNodeLoss::Restart), std::iter::empty());
+        assert!(local.locate(&movable, "/srv/a".as_ref(), "/a", true).is_none());
+        assert!(local.locate(&movable, "/srv/a".as_ref(), "/a", false).is_some());
         assert_eq!(shared(&Sharing { is_local: false, ..local }, &free, "one"), [false, false]);
     }
 

@@ -59,7 +59,8 @@ fn a_member_shares_a_folder_in_both_directions_and_a_watcher_fires(host: Host) {
     ann.words(&format!("echo first >conf; {run} sh -ec 'cp /conf /a/from-run; ! echo x >/conf'"));
     assert_eq!(ann.words("cat a/from-run conf; stat -c %U a a/from-run"), "first first ann ann");
 
-    let app = "{image: busybox, command: sleep 9999, stop_grace_period: 1s, volumes: [./a:/a]}";
+    let app =
+        "{image: busybox, command: sleep 9999, stop_grace_period: 1s, volumes: [./a:/a, ./conf:/conf:ro]}";
     ann.words(&format!(
         "echo '{{name: dev, services: {{app: {app}}}}}' >compose.yaml; blixard compose up -d"
     ));
@@ -74,12 +75,12 @@ fn a_member_shares_a_folder_in_both_directions_and_a_watcher_fires(host: Host) {
     let mut events = BufReader::new(watch.stdout.take().unwrap()).lines().map(Result::unwrap);
     // Its first line says that it watches.
     events.next().unwrap();
-    ann.words("echo edited >a/page");
+    ann.words("echo edited >a/page; echo second >>conf");
     assert!(events.any(|event| event.ends_with(" page")), "the watcher has not fired");
-    ann.soon(&format!("{exec} cat /a/page"), "edited");
+    ann.soon(&format!("{exec} cat /a/page /conf"), "edited first second");
 
     host.shows(&ann.line("blixard compose up -d"), "up to date");
-    assert_eq!(ann.words("blixard compose down -v; blixard volume ls -q; cat a/page"), "edited");
+    assert_eq!(ann.words("blixard compose down -v >&2; blixard volume ls -q; cat a/page"), "edited");
     watch.wait().unwrap();
 }
 
@@ -101,7 +102,7 @@ fn postgresql_keeps_its_data_in_the_folder(host: Host) {
     };
     up("shop");
     ann.words(&format!("cd shop; {}", sql("CREATE TABLE orders AS SELECT 'forty-two-apples' AS item")));
-    assert_eq!(ann.words("cd shop; blixard compose down -v; blixard volume ls -q; blixard ps -aq"), "");
+    assert_eq!(ann.words("cd shop; blixard compose down -v >&2; blixard volume ls -q; blixard ps -aq"), "");
     ann.words("grep -rq forty-two-apples shop/pgdata/base; test ! -e shop/pgdata/postmaster.pid");
     assert_eq!(ann.words("find shop ! -user ann"), "");
 
@@ -151,12 +152,13 @@ fn a_vm_reaches_no_file_that_its_user_cannot_read(host: Host) {
     assert!(patch(&mount).contains("only that user or root"));
     mount["offer"]["uid"] = host.vm("ann")["attachments"]["shares"][0]["offer"]["uid"].take();
     assert!(patch(&mount).contains("/own"));
-    ann.fails("blixard restart ann", "offered");
+    ann.fails("blixard restart ann", "does not offer it");
     ann.words("blixard ps | grep bob; blixard stop bob; blixard rm bob");
     assert_eq!(bob.words("cat own/secret"), "bobs");
 }
 
 fn a_writable_folder_of_a_remote_client_is_refused(host: Host) {
+    host.enter(&format!("blixard cluster init --address {}:7440", host.ip()));
     let token = host.enter("blixard -q token create --role user --project default laptop");
     let remote = format!("BLIXARD_TOKEN={token} blixard -H https://{}:7440", host.ip());
     host.enter("mkdir a; echo local >a/file");

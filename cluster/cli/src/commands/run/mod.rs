@@ -48,8 +48,9 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     };
     links::add_variables(context, &options.settings.names.link, &mut request).await?;
     let is_dry_run = options.explain.dry_run || options.explain.explain;
-    let vm =
-        Receiver { placement: &request.spec.placement, node: None, is_brief: !options.detach, is_dry_run };
+    let placement = &request.spec.placement;
+    let on_node_loss = request.chose_node_loss.then_some(placement.on_node_loss);
+    let vm = Receiver { placement, on_node_loss, node: None, is_brief: !options.detach, is_dry_run };
     let folders = local_mounts::attach(context, &folders, &mut request.attachments, vm).await?;
     if let Some(settings) = options.job.settings().filter(|_| !is_dry_run) {
         return job::create(context, &options, request, settings).await.map_err(|e| advise(e, &options));

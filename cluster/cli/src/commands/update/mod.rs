@@ -146,8 +146,9 @@ async fn attach(
             ),
         });
     }
-    let receiver =
-        Receiver { placement: &view.spec.placement, node: view.node.as_ref(), is_brief: false, is_dry_run };
+    let (placement, node) = (&view.spec.placement, view.node.as_ref());
+    let on_node_loss = Some(placement.on_node_loss);
+    let receiver = Receiver { placement, on_node_loss, node, is_brief: false, is_dry_run };
     let copied = local_mounts::attach(context, folders, &mut local, receiver).await?;
     Ok((local, copied))
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use blixard_api::application_spec::{CopiedFiles, FILES};
-use blixard_api::placement::Placement;
 use blixard_api::share::ShareMount;
 use blixard_api::vm::VmView;
 use blixard_manifest::storage::folder_volumes::{FolderVolumes, absolute};
@@ -31,9 +30,8 @@ impl<'a> Local<'a> {
         let vms = || service.vms.iter().filter_map(|name| site.vms.get(name).or(site.machines.get(name)));
         let volumes = service.attachments.mounts.iter().filter_map(|mount| site.volumes.get(&mount.volume));
         let volumes = volumes.filter(|volume| volume.storage.is_none()).map(|volume| &volume.node);
-        let on_node_loss = service.on_node_loss.unwrap_or(service.spec.placement.on_node_loss);
-        let placement = Placement { on_node_loss, ..service.spec.placement.clone() };
-        let reach = site.sharing.reach(&placement, vms().map(|vm| &vm.node).chain(volumes).flatten());
+        let nodes = vms().map(|vm| &vm.node).chain(volumes).flatten();
+        let reach = site.sharing.reach(&service.spec.placement, service.on_node_loss, nodes);
         // These VMs keep their disks, and the copies on them.
         let machines: Vec<&VmView> = service.vms.iter().filter_map(|name| site.machines.get(name)).collect();
         let copied = service.each_file().filter(|(files, details)| {
