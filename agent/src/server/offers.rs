@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::offer::{Offer, OfferReply, Offered};
 use blixard_ipc::{Connection, IpcError, Listener, Message, Threads, peer};
-use nix::sys::stat::{SFlag, fstat};
+use nix::sys::stat::fstat;
 
 use super::Counted;
 use crate::error::sentence;
@@ -71,7 +71,7 @@ fn record(host: &Host, connection: &Connection, message: &Message) -> io::Result
     let ([theirs], true) = (message.descriptors.as_slice(), offer.path.starts_with('/')) else {
         return Err(io::Error::other("an offer needs an absolute path, and a descriptor of it"));
     };
-    let mut recorded = Recorded { offer, account, is_folder: false };
+    let recorded = Recorded { offer, account };
     let place =
         recorded.open().map_err(|error| io::Error::other(format!("the host cannot open it: {error}")))?;
     let (ours, theirs) = recorded.account.act(|| Ok((fstat(&place)?, fstat(theirs)?)))?;
@@ -80,7 +80,6 @@ fn record(host: &Host, connection: &Connection, message: &Message) -> io::Result
             "the host has another file at this path; is the command in a container?",
         ));
     }
-    recorded.is_folder = ours.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFDIR.bits();
     let (Offer { project, path, read_only }, user) = (&recorded.offer, recorded.account.uid);
     let served = Served {
         tree: tree::of(place.as_fd())?,

@@ -131,8 +131,8 @@ fn select(task: &Task) -> Result<(), String> {
     for (number, (subpath, read_only)) in task.parts.iter().enumerate() {
         // A user may mount a folder of others without `:ro`, as in Docker. Writes then fail.
         let opened = match &task.account {
-            Some(account) => account.act(|| open_part(subpath, false)),
-            None => open_part(subpath, !read_only),
+            Some(account) => account.act(|| open_offered(subpath)),
+            None => open_or_create(subpath).and_then(|part| usable(part, !read_only)),
         };
         let attached = opened.and_then(|part| tree::of(part.as_fd())).and_then(|mount| {
             tree::restrict(mount.as_fd(), *read_only, None)?;
@@ -140,6 +140,9 @@ fn select(task: &Task) -> Result<(), String> {
         });
         attached.map_err(|error| match (error.raw_os_error(), &task.account) {
             (Some(libc::EXDEV), _) => format!("./{subpath} leads out of the share, or through an absolute link"),
+            (Some(libc::ELOOP), Some(_)) => {
+                format!("a part of ./{subpath} is now a link; repeat the command that has mounted it")
+            }
             (Some(libc::EACCES), None) => format!(
                 "guests have no right to use ./{subpath}; give it to the user and the group of the share with chown"
             ),
@@ -151,8 +154,16 @@ fn select(task: &Task) -> Result<(), String> {
     mount(NONE, STAGE, NONE, read_only, NONE).map_err(cannot("protect the list of parts"))
 }
 
-fn open_part(subpath: &str, must_write: bool) -> io::Result<OwnedFd> {
-    let part = open_or_create(subpath)?;
+/// The client has resolved all links, so one that is there now may be a guest's. It would lead to a neighbour
+/// of the folders that the user has named.
+fn open_offered(subpath: &str) -> io::Result<OwnedFd> {
+    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
+    let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+    let top = io::stdout().as_fd().try_clone_to_owned()?;
+    usable(if subpath.is_empty() { top } else { openat2(top, subpath, how)? }, false)
+}
+
+fn usable(part: OwnedFd, must_write: bool) -> io::Result<OwnedFd> {
     let needed = match (is_folder(part.as_fd())?, must_write) {
         (true, true) => AccessFlags::W_OK,
         (true, false) => AccessFlags::X_OK,

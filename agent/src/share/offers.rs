@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
@@ -12,8 +12,6 @@ use std::time::{Duration, SystemTime};
 use blixard_agent_api::offer::{Offer, is_id};
 use blixard_agent_api::{HostPlan, ProjectStr};
 use blixard_util::locks::ignore_poison;
-use nix::errno::Errno;
-use nix::sys::stat::{Mode, mkdirat};
 use serde::{Deserialize, Serialize};
 
 use super::account::Account;
@@ -35,26 +33,15 @@ static CHANGING: Mutex<()> = Mutex::new(());
 pub struct Recorded {
     pub offer: Offer,
     pub account: Account,
-    pub is_folder: bool,
 }
 
 impl Recorded {
-    /// Opens the path with the user's rights. A folder that has gone is created again, as in Docker.
+    /// Opens the path with the user's rights. A folder that has gone is not created again: its disk may not
+    /// be mounted yet, and a database would begin an empty one.
     ///
     /// A link on the path is refused: a guest that has the parent folder may have put it there.
     pub fn open(&self) -> io::Result<OwnedFd> {
-        let path = Path::new(&self.offer.path);
-        let opened = self.account.act(|| match (tree::open(path), path.parent().zip(path.file_name())) {
-            (Err(error), Some((parent, name)))
-                if error.kind() == io::ErrorKind::NotFound && self.is_folder =>
-            {
-                match mkdirat(tree::open(parent)?.as_fd(), name, Mode::from_bits_truncate(0o755)) {
-                    Ok(()) | Err(Errno::EEXIST) => tree::open(path),
-                    Err(_) => Err(error),
-                }
-            }
-            (opened, _) => opened,
-        });
+        let opened = self.account.act(|| tree::open(Path::new(&self.offer.path)));
         opened.map_err(|error| match error.raw_os_error() {
             Some(libc::ELOOP) => {
                 refused("a part of its path is now a link; repeat the command that has mounted it")

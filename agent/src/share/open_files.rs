@@ -90,8 +90,9 @@ impl OpenFiles {
             let content = (data.size(), data.mtime(), data.mtime_nsec());
             let file = OpenFile { inode: data.ino(), created, content, is_locked: false };
             let is_locked = details.lines().any(|it| it.starts_with("lock:"));
-            // Such a lock guards something else, and nothing would show that others have held it meanwhile.
-            if is_locked && data.size() == 0 {
+            let has_flock = details.lines().any(|it| it.starts_with("lock:") && it.contains(" FLOCK "));
+            // Such a lock may guard something else, and nothing would show that others have held it meanwhile.
+            if has_flock || (is_locked && data.size() == 0) {
                 let file = shown(&path, is_share);
                 return Err(io::Error::other(format!(
                     "the guest holds a lock on {file}, which others could take while it is suspended"

@@ -196,6 +196,7 @@ pub fn plans() {
     let read_only = send(&agent, ALICE, &request(&agent, "alice/app", true)).unwrap();
     symlink(agent.path("bob/app"), agent.path("alice/app/absolute")).unwrap();
     symlink("../../bob/app", agent.path("alice/app/relative")).unwrap();
+    symlink(".", agent.path("alice/app/inside")).unwrap();
     folder(&agent.path("alice/app/closed"), BOB, BOB, 0o700);
     folder(&agent.path("alice/app/closed/open"), BOB, BOB, 0o777);
     let as_share = VmPlan {
@@ -208,14 +209,15 @@ pub fn plans() {
         (VmPlan { project: "other".into(), ..using(3, &alices, "") }, "does not offer it"),
         (as_share, "does not offer it"),
         (using(5, &read_only, ""), "read-only"),
-        (using(6, &alices, "absolute"), "leads out"),
-        (using(7, &alices, "relative"), "leads out"),
+        (using(6, &alices, "absolute"), "is now a link"),
+        (using(7, &alices, "relative"), "is now a link"),
+        (using(12, &alices, "inside"), "is now a link"),
+        (using(13, &alices, "new"), "No such file"),
         (using(8, &alices, "closed/open"), "Permission denied"),
     ];
     assert_refused(&agent, 1, &cases);
 
-    run(&agent, 9, &alices, "new/data");
-    assert_eq!(agent.path("alice/app/new/data").metadata().unwrap().uid(), ALICE);
+    assert_eq!(fs::read_to_string(run(&agent, 9, &alices, "file").join("0")).unwrap(), "alice");
     let file = offer(&agent, ALICE, "alice/app/file").unwrap();
     assert_eq!(fs::read_to_string(run(&agent, 10, &file, "").join("0")).unwrap(), "alice");
     let mut vms = [using(11, &read_only, "")];
@@ -230,21 +232,23 @@ pub fn replaced() {
     let (offered, app) = (offer(&agent, ALICE, "alice/app").unwrap(), agent.path("alice/app"));
     let file = offer(&agent, ALICE, "alice/app/file").unwrap();
     fs::remove_dir_all(&app).unwrap();
-    let part = run(&agent, 1, &offered, "").join("0").metadata().unwrap();
+    assert_refused(&agent, 1, &[(using(1, &offered, ""), "No such file")]);
+    folder(&app, ALICE, ALICE, 0o755);
+    let part = run(&agent, 2, &offered, "").join("0").metadata().unwrap();
     assert_eq!((part.ino(), part.uid()), (app.metadata().unwrap().ino(), ALICE));
-    assert_refused(&agent, 2, &[(using(2, &file, ""), "No such file")]);
+    assert_refused(&agent, 3, &[(using(3, &file, ""), "No such file")]);
 
     // Alice could read her home, but has not offered it.
     fs::remove_dir(&app).unwrap();
     symlink(agent.path("alice"), &app).unwrap();
-    assert_refused(&agent, 3, &[(using(3, &offered, ""), "is now a link")]);
+    assert_refused(&agent, 4, &[(using(4, &offered, ""), "is now a link")]);
     fs::remove_file(&app).unwrap();
     folder(&app, BOB, BOB, 0o700);
-    assert_refused(&agent, 4, &[(using(4, &offered, ""), "Permission denied")]);
+    assert_refused(&agent, 5, &[(using(5, &offered, ""), "Permission denied")]);
 
     mount(Some("tmpfs"), &app, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
     fs::write(app.join("file"), "mounted later").unwrap();
-    assert_eq!(fs::read_to_string(run(&agent, 5, &offered, "").join("0/file")).unwrap(), "mounted later");
+    assert_eq!(fs::read_to_string(run(&agent, 6, &offered, "").join("0/file")).unwrap(), "mounted later");
     nix::mount::umount2(&app, nix::mount::MntFlags::MNT_DETACH).unwrap();
 }
 
