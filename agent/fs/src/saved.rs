@@ -24,6 +24,22 @@ struct More {
     peers: serde_json::Value,
 }
 
+/// The library creates a file without `O_APPEND` and `O_DIRECT`, but opens it again with them. Writes would
+/// then go to its end, or fail unless they are aligned.
+fn clear_flags() -> io::Result<()> {
+    const UNWANTED: i32 = libc::O_APPEND | libc::O_DIRECT;
+    let numbers = std::fs::read_dir(".")?.flatten().filter_map(|it| it.file_name().to_str()?.parse().ok());
+    for number in numbers.filter(|number: &i32| *number > libc::STDERR_FILENO) {
+        // SAFETY: the call takes only numbers, and fails for a descriptor that was closed meanwhile.
+        let flags = unsafe { libc::fcntl(number, libc::F_GETFL) };
+        if flags >= 0 && flags & UNWANTED != 0 {
+            // SAFETY: the call takes only numbers. Only handles have these flags, and no request runs now.
+            nix::errno::Errno::result(unsafe { libc::fcntl(number, libc::F_SETFL, flags & !UNWANTED) })?;
+        }
+    }
+    Ok(())
+}
+
 impl SerializableFileSystem for &View {
     fn prepare_serialization(&self, cancel: Arc<AtomicBool>) {
         self.files.host.prepare_serialization(cancel);
@@ -43,6 +59,7 @@ impl SerializableFileSystem for &View {
         if let Some(mut owners) = self.files.owners() {
             owners.remembered = more.owners;
         }
+        clear_flags()?;
         self.peers().load(&self.files, more.peers)?;
         Ok(Some(more.options))
     }

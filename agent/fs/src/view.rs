@@ -169,7 +169,8 @@ impl FileSystem for &View {
                 generation: 0,
                 attr: Attr::default(),
                 attr_timeout: Duration::ZERO,
-                entry_timeout: self.peers().missing(parent, &name),
+                // Users create a file on the host, and at once start a program in the guest.
+                entry_timeout: Duration::ZERO,
             }),
             Err(error) => Err(error),
         }
@@ -290,11 +291,11 @@ impl FileSystem for &View {
     }
 
     fn unlink(&self, by: Context, parent: u64, name: FileName<'_>) -> io::Result<()> {
-        self.files.host.unlink(by, parent, name).map(|()| self.peers().removed(&self.files, parent, &name))
+        self.files.host.unlink(by, parent, name).map(|()| self.peers().removed(parent, &name))
     }
 
     fn rmdir(&self, by: Context, parent: u64, name: FileName<'_>) -> io::Result<()> {
-        self.files.host.rmdir(by, parent, name).map(|()| self.peers().removed(&self.files, parent, &name))
+        self.files.host.rmdir(by, parent, name).map(|()| self.peers().removed(parent, &name))
     }
 
     fn rename(
@@ -307,7 +308,7 @@ impl FileSystem for &View {
         flags: u32,
     ) -> io::Result<()> {
         self.files.host.rename(by, parent, name, new_parent, new_name, flags)?;
-        self.peers().renamed(&self.files, (parent, &name), (new_parent, &new_name), flags);
+        self.peers().renamed((parent, &name), (new_parent, &new_name), flags);
         Ok(())
     }
 

@@ -7,6 +7,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use blixard_vmm_api::share_link::{
     Change, GROUP_CREATE, GROUP_REFRESH, GROUP_REMOVE_FILE, GROUP_REMOVE_FOLDER, HELLO, INTERRUPT, NEXT,
@@ -24,6 +25,8 @@ use crate::{console, shortage, sys};
 
 /// Under this name, init serves the mount that its argument names. Guests of benchmarks have another init.
 pub const PROGRAM: &str = "blixard-share-link";
+/// Time until the next attempt after an error.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// Starts a thread for the mount with this top folder, and returns when the daemon knows of it.
 ///
@@ -59,11 +62,8 @@ fn serve(top: &File, greeted: impl FnOnce()) -> io::Result<()> {
     greeted();
     let mut buffer = [0; WORK_BYTES as usize];
     loop {
-        let work = match next(top, &mut buffer) {
-            // Locks wait for this thread, so it has to outlast a shortage.
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => continue,
-            work => work?,
-        };
+        // Locks wait for this thread, so it has to outlast a shortage.
+        let work = next(top, &mut buffer).inspect_err(|_| std::thread::sleep(PAUSE)).unwrap_or_default();
         for waiter in work.waiters.iter().filter(|waiter| has_signal(waiter.thread)) {
             let _comes_again = tell(top, INTERRUPT, waiter.request);
         }

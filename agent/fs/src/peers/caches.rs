@@ -83,6 +83,16 @@ impl Caches {
         }
     }
 
+    /// Finds a change that has no event, such as a write through a mapping.
+    pub fn compare(&mut self, files: &Files, node: u64) {
+        if self.watch.is_some()
+            && files.attributes(node).is_ok_and(|now| self.names.is_outdated(node, &now))
+            && let Some(place) = self.names.place_of(node)
+        {
+            self.changes.add(place.clone(), 0);
+        }
+    }
+
     /// The guest gets a reference to `node`.
     pub fn found(&mut self, files: &Files, folder: u64, name: &CStr, node: u64, attributes: &Attr) {
         if self.names.add(folder, name, node, attributes)
@@ -129,7 +139,7 @@ impl Caches {
             LONG
         } else if !is_folder(attributes.mode) && self.is_in_followed(node) {
             // Another name of the file may be in a folder that is not watched.
-            if attributes.nlink > 1 { SHORT } else { LONG }
+            if attributes.nlink > 1 { self.unfollowed() } else { LONG }
         } else if node == ROOT_ID {
             // The guest asks before init's greeting, which must not delay the first lock.
             Duration::ZERO

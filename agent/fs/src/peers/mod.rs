@@ -150,6 +150,10 @@ impl Peers {
                 mount.lock(files, opcode, &mut request)
             }
             Ok(opcode @ (Opcode::Flush | Opcode::Release)) => mount.close(files, opcode, &mut request),
+            Ok(Opcode::Write) if mount.caches.uses_locks => {
+                mount.caches.names.written(request.header.nodeid);
+                return Some(Answer::Serve);
+            }
             _ => return Some(Answer::Serve),
         };
         self.mount.advance(files);
@@ -212,19 +216,13 @@ impl Peers {
         self.mount.caches.timeout_of_name(parent)
     }
 
-    /// How long the guest may trust that `parent` has no `name`. A new file must be there at once, because
-    /// users create it on the host and then start a program in the guest.
-    pub fn missing(&mut self, _parent: u64, _name: &CStr) -> Duration {
-        Duration::ZERO
-    }
-
     /// The guest has removed a name.
-    pub fn removed(&mut self, _files: &Files, parent: u64, name: &CStr) {
+    pub fn removed(&mut self, parent: u64, name: &CStr) {
         self.mount.caches.names.unname(&(parent, name.to_owned()));
     }
 
     /// The guest has renamed a file, with the `flags` of `renameat2(2)`.
-    pub fn renamed(&mut self, _files: &Files, from: (u64, &CStr), to: (u64, &CStr), flags: u32) {
+    pub fn renamed(&mut self, from: (u64, &CStr), to: (u64, &CStr), flags: u32) {
         let [from, to] = [from, to].map(|(folder, name)| (folder, name.to_owned()));
         let names = &mut self.mount.caches.names;
         let (moved, other) = (names.unname(&from), names.unname(&to));
@@ -291,7 +289,10 @@ impl Peers {
             }
         }
         for (folder, node, handle) in saved.claims {
-            let _has_its_pages_anyway = claims.take(files, folder, node, handle);
+            // The guest may have the file mapped, and so may the VM that has claimed it meanwhile.
+            if matches!(claims.take(files, folder, node, handle), Ok(false)) {
+                return Err(refusal(libc::EBUSY));
+            }
         }
         (caches.names, caches.uses_locks) = (names::Names::of(saved.nodes), saved.uses_locks);
         if saved.is_watching { self.follow(files) } else { Ok(()) }
@@ -337,7 +338,7 @@ impl Mount {
                 {
                     self.waiting.add(&self.locks, request.ticket, waiter, wish).map(|()| None)
                 }
-                taken => taken.map(|()| self.grant(request.ticket)).map(|()| None),
+                taken => taken.map(|()| self.grant(files, request.ticket, node)).map(|()| None),
             }
         };
         self.retry(files);
@@ -366,15 +367,16 @@ impl Mount {
     }
 
     /// The events of all earlier holders are in the kernel's queue by now.
-    fn grant(&mut self, ticket: Ticket) {
+    fn grant(&mut self, files: &Files, ticket: Ticket, node: u64) {
         self.caches.collect();
+        self.caches.compare(files, node);
         self.granted.push((ticket, self.caches.changes.last));
     }
 
     fn retry(&mut self, files: &Files) {
-        for (ticket, result) in self.waiting.retry(files, &mut self.locks) {
+        for (ticket, node, result) in self.waiting.retry(files, &mut self.locks) {
             match result {
-                Ok(()) => self.grant(ticket),
+                Ok(()) => self.grant(files, ticket, node),
                 Err(error) => self.answers.push((ticket, Answer::Reply(Err(error)))),
             }
         }

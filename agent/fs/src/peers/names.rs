@@ -80,6 +80,16 @@ impl Names {
         self.nodes.entry(node).and_modify(|node| node.stamp = stamp(attributes));
     }
 
+    /// After its own write, the guest asks for the attributes before it reads.
+    pub fn written(&mut self, node: u64) {
+        self.nodes.entry(node).and_modify(|node| node.stamp = Stamp::default());
+    }
+
+    /// Whether the guest trusts other attributes than these.
+    pub fn is_outdated(&self, node: u64, now: &Attr) -> bool {
+        self.nodes.get(&node).is_some_and(|node| ![Stamp::default(), stamp(now)].contains(&node.stamp))
+    }
+
     pub fn name(&mut self, place: Place, id: u64) {
         self.unname(&place);
         let Some(node) = self.nodes.get_mut(&id) else { return };

@@ -192,6 +192,13 @@ fn shared_memory_has_the_locks_and_the_pages_of_one_vm() {
     b.take(of_b).unwrap();
     [of_a, again].iter().for_each(|wish| a.peers.mount.claims.released(wish.node, wish.lock.handle));
     assert!(!open(&mut b, libc::O_RDWR).1);
+
+    // A suspended guest does not continue with pages that another one may have too.
+    b.give_up(of_b);
+    let saved = b.peers.save().unwrap();
+    b.peers.reset(FsOptions::empty());
+    assert!(!open(&mut a, libc::O_RDWR).1);
+    assert!(b.peers.load(&b.files, saved).is_err());
 }
 
 #[test]
@@ -233,12 +240,29 @@ fn the_changes_of_others_are_repeated_and_found_again_after_a_loss() {
 }
 
 #[test]
+fn a_lock_finds_a_change_that_had_no_event() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("file");
+    fs::write(&path, "").unwrap();
+    let Some(mut guest) = Guest::following(folder.path()) else { return };
+    let node = guest.find(&path);
+    // The daemon drops the events of its own process.
+    fs::write(&path, "new").unwrap();
+    assert!(guest.changes(folder.path()).is_empty());
+    guest.peers.mount.grant(&guest.files, 0, node);
+    assert_eq!(guest.changes(folder.path()).len(), 1);
+    guest.peers.mount.caches.names.written(node);
+    guest.peers.mount.grant(&guest.files, 1, node);
+    assert!(guest.changes(folder.path()).is_empty());
+}
+
+#[test]
 fn a_lock_is_confirmed_when_init_has_repeated_what_the_last_holder_wrote() {
     let folder = tempfile::tempdir().unwrap();
     let Some(mut guest) = Guest::following(folder.path()) else { return };
     sh(folder.path(), "echo 1 >count");
     guest.peers.mount.link.park(1).unwrap();
-    guest.peers.mount.grant(0);
+    guest.peers.mount.grant(&guest.files, 0, ROOT_ID);
     let mut answered = guest.answered();
     assert_eq!(answered, [1]);
     // Other tests may have changed more in the folders above.

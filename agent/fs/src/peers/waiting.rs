@@ -41,13 +41,13 @@ impl Waiting {
         Ok(())
     }
 
-    /// Returns the requests that wait no longer.
-    pub fn retry(&mut self, files: &Files, locks: &mut Locks) -> Vec<(Ticket, io::Result<()>)> {
+    /// Returns the requests that wait no longer, with their nodes.
+    pub fn retry(&mut self, files: &Files, locks: &mut Locks) -> Vec<(Ticket, u64, io::Result<()>)> {
         let mut ended = Vec::new();
         self.0.retain(|blocked| match locks.take(files, &blocked.wish) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => true,
             result => {
-                ended.push((blocked.ticket, result));
+                ended.push((blocked.ticket, blocked.wish.node, result));
                 false
             }
         });

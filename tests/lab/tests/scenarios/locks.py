@@ -36,6 +36,14 @@ def count(path, name, parties):
         time.sleep(0.01)
 
 
+def hold(path, seconds):
+    with open(path, "a") as file:
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if float(seconds):
+            print("held", file=file, flush=True)
+            time.sleep(float(seconds))
+
+
 def connect(path, timeout):
     import sqlite3
 

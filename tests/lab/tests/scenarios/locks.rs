@@ -125,18 +125,18 @@ fn a_wait_for_a_lock_ends_with_a_signal_or_with_the_holder(host: Host) {
     host.until(&format!("test -e {DATA}/got"));
     until("b has given the lock up", is_free);
 
-    // A file with content would show another holder, so its lock survives a suspension.
-    inside(host, "b", "exec 3<>/data/lock; /tools/flock 3; echo b >&3; setsid sleep 9999 >/dev/null 2>&1 &");
+    // A database would show another holder, so its lock survives a suspension.
+    inside(host, "b", "setsid /tools/python3 -S /tools/locks.py hold /data/db 9999 >/dev/null 2>&1 &");
+    host.until(&format!("test -s {DATA}/db"));
+    let can_lock = || host.sh(&python("host", "hold /data/db 0")).code == 0;
+    assert!(!can_lock());
     host.blixard(&["suspend", "b"]).good();
-    until("the daemon has ended", is_free);
-    let held = std::fs::File::open(format!("{DATA}/lock")).unwrap();
-    held.lock().unwrap();
-    assert_ne!(host.blixard(&["resume", "b"]).code, 0);
-    drop(held);
-    host.retry(&["resume", "b"]);
-    assert!(!is_free());
-    inside(host, "b", "kill $(grep -l 9999 /proc/[0-9]*/cmdline | cut -d/ -f3 | grep -vx $$) || :");
-    until("the lock has ended with its process", is_free);
+    until("the daemon has ended", can_lock);
+    host.blixard(&["resume", "b"]).good();
+    assert!(!can_lock());
+    host.blixard(&["suspend", "b"]).good();
+    host.sh(&format!("echo host >>{DATA}/db")).good();
+    host.blixard(&["resume", "b"]).refused(1, &["the file db open, which has changed"]);
 }
 
 fn watchers_in_a_guest_see_the_changes_of_others(host: Host) {

@@ -3,7 +3,6 @@
 use blixard_lab::{Cluster, Host, STATE, assert_no_traces, eventually, until};
 use blixard_tests::search::{KNOWN, assert_no_secret};
 
-use crate::locks::copy_tools;
 use crate::moves::{SMALL, boot_id, until_empty};
 use crate::scenario::{Scenario, one_host, three_hosts};
 use crate::workers::only_on;
@@ -167,10 +166,7 @@ fn a_vm_with_secrets_and_shared_files_sleeps_unless_it_has_them_open(host: Host)
 }
 
 fn a_guest_does_not_continue_with_open_files_that_it_has_lost(host: Host) {
-    copy_tools(host, "/srv/app/tools", "flock");
-    let script = "mkdir /files/db; exec 4</data/old 5<>/data/log 6>/files/db/table
-        echo one >&6; /tools/flock 6; exec sleep 9999";
-    run_with_shared_files(host, &["--share", "app/tools:/tools:ro"], script);
+    run_with_shared_files(host, &[], "exec 4</data/old 5<>/data/log; exec sleep 9999");
     let (boot, inside) = (boot_id(host, "web"), |script| host.exec("web", &["sh", "-ec", script]));
     inside(
         "echo kept >/data/temporary; setsid tail -f /dev/null </data/temporary >/dev/null 2>&1 & sleep 2; rm /data/temporary",
@@ -191,9 +187,6 @@ fn a_guest_does_not_continue_with_open_files_that_it_has_lost(host: Host) {
     assert_eq!(boot_id(host, "web"), boot);
 
     host.blixard(&["suspend", "web"]).good();
-    host.blixard(&["run", "--rm", "-v", "files:/files", "busybox", "sh", "-c", "echo two >>/files/db/table"])
-        .good();
-    refused("the file db/table open, which has changed");
     host.blixard(&["kill", "web"]).good();
     host.until("! pgrep -x blixard-fs");
 }
