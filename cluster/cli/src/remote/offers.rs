@@ -31,9 +31,13 @@ impl<'a> Offers<'a> {
     pub fn inherit<'m>(&mut self, mounts: impl Iterator<Item = &'m ShareMount>, node: &str) {
         let is_root = nix::unistd::geteuid().is_root();
         for mount in mounts.filter(|mount| is_root && mount.node.as_deref() == Some(node)) {
-            if let Some(offer) = mount.offer.as_ref().filter(|offer| offer.uid != 0) {
-                let known = Offered { id: mount.share.clone(), user: offer.uid };
-                self.made.insert((offer.from.clone(), mount.read_only), known);
+            let Some(shown) = mount.offer.as_ref().filter(|offer| offer.uid != 0) else { continue };
+            let (project, read_only) = (self.context.project.clone(), mount.read_only);
+            let offer = Offer { project, path: shown.from.clone(), read_only };
+            // Whoever creates a VM can write any path beside the id.
+            if offer.id(shown.uid) == mount.share {
+                self.made
+                    .insert((offer.path, read_only), Offered { id: mount.share.clone(), user: shown.uid });
             }
         }
     }

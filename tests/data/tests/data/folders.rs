@@ -5,11 +5,14 @@ use serde_json::json;
 use crate::backups::add_target;
 use crate::compose_data::{DB, UP, VOLUMES, WRITE, sees, write};
 use crate::harness::{Case, Cluster, case};
+use crate::older;
 
 pub const ALL: &[Case] = &[
     case!(1, a_writable_folder_of_a_remote_client_is_refused_before_anything_exists),
     case!(1, local_folders_are_shared_once_and_never_copied_instead),
     case!(1, a_folder_on_a_volume_keeps_its_data_until_the_user_removes_it),
+    case!(1, root_inherits_no_offer_that_only_claims_its_path),
+    case!(1, an_application_of_an_older_version_gets_no_new_copy_unasked),
     case!(2, only_its_owner_enters_or_changes_a_vm_with_a_folder),
 ];
 
@@ -71,7 +74,12 @@ fn local_folders_are_shared_once_and_never_copied_instead(c: &Cluster) {
     assert_eq!(c.good("blixard volume ls -q"), "");
 
     c.run("--name copy -v ./rows:/rows:copy img serve");
-    c.fails("blixard update copy -v ./rows:/rows", "its own copy");
+    for option in ["rw", "ro"] {
+        c.fails(format!("blixard update copy -v ./rows:/rows:{option}"), "its own copy");
+    }
+    c.run("--name sealed --read-only img serve");
+    c.good("blixard update sealed -v ./conf:/conf:ro");
+    assert_eq!(c.vm("sealed")["attachments"]["shares"][0]["path"], "/conf");
     write(c, "db", "volumes: ['./data:/data:copy', './data/inner:/inner']");
     c.fails(UP, "add :copy to all");
     c.stop("agent", 1);
@@ -91,6 +99,29 @@ fn a_folder_on_a_volume_keeps_its_data_until_the_user_removes_it(c: &Cluster) {
     sees(c, DB, "- rows -");
     c.good(format!("blixard compose down; blixard volume rm shop.dir.rows; {UP}"));
     assert_eq!(c.vm(DB)["attachments"]["shares"][0]["path"], "/rows");
+}
+
+fn root_inherits_no_offer_that_only_claims_its_path(c: &Cluster) {
+    make_local(c, 1);
+    write(c, "db", "volumes: ['./rows:/rows']");
+    c.good(format!("{UP}; blixard stop {DB}"));
+    let own = c.vm(DB)["attachments"]["shares"].take();
+    let mut claimed = own.clone();
+    (claimed[0]["share"], claimed[0]["offer"]["uid"]) = (json!("folder-of-another-user"), json!(1000));
+    let (path, patch) =
+        (format!("/v1/projects/default/vms/{DB}"), json!({"attachments": {"shares": claimed}}));
+    assert_eq!(c.request("PATCH", &path, patch.to_string().as_bytes())["attachments"]["shares"], claimed);
+    c.good(UP);
+    assert_eq!(c.vm(DB)["attachments"]["shares"], own);
+}
+
+fn an_application_of_an_older_version_gets_no_new_copy_unasked(c: &Cluster) {
+    older::up(c, "shop", vec![older::entry("db", DB, json!({}))]);
+    let user = c.member("default", "user");
+    let text = r#"forbid (principal, action == Action::"volume:list", resource);"#;
+    c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
+    write(c, "db", "volumes: ['./rows:/rows']");
+    user.fails(format!("mkdir rows; {UP}"), "./rows cannot be shared");
 }
 
 fn only_its_owner_enters_or_changes_a_vm_with_a_folder(c: &Cluster) {

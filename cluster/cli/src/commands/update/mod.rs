@@ -27,6 +27,7 @@ use crate::remote::folders::deliver_to_any;
 use crate::remote::lifecycle::{LONG_GRACE, each, started};
 use crate::remote::local_mounts::{self, Receiver};
 use crate::remote::pull::{self, lacks_only_the_image};
+use crate::remote::shares::agent_socket;
 use crate::units;
 
 /// How often a change is made again to a VM that others change at the same time.
@@ -54,7 +55,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
     let image = image.as_deref();
     let folders = options.settings.mounts.folders()?;
     each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let (local, copied) = attach(context, &folders, vm, options.dry_run).await?;
+        let (local, copied) = attach(context, options, &folders, vm).await?;
         if options.dry_run {
             let patch = patch(
                 options,
@@ -121,22 +122,24 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
 /// The mounts for the folders of this computer, and the folders whose files have to be sent.
 async fn attach(
     context: &Context,
+    options: &UpdateOptions,
     folders: &[Folder],
     vm: VmRef<'_>,
-    is_dry_run: bool,
 ) -> Result<(Attachments, Vec<Folder>), CliError> {
     let mut local = Attachments::default();
     if folders.is_empty() {
         return Ok((local, Vec::new()));
     }
     let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
-    let has_data = |to: &String| view.attachments.copies.iter().any(|it| it.path == *to && !it.read_only);
-    if let Some(Folder { to, .. }) =
-        folders.iter().find(|it| !it.asks_copy && !it.read_only && has_data(&it.to))
-    {
+    // Files that were copied in place are no mounts, so their paths are unknown.
+    let has_data = |to: &String| {
+        view.spec.awaits_files || view.attachments.copies.iter().any(|it| it.path == *to && !it.read_only)
+    };
+    let is_shared = |it: &&Folder| !it.asks_copy && (!it.read_only || agent_socket(context).is_some());
+    if let Some(Folder { to, .. }) = folders.iter().filter(is_shared).find(|it| has_data(&it.to)) {
         return Err(CliError::Usage {
             message: format!(
-                "{:?} has its own copy at {to}, whose data a shared folder would hide",
+                "{:?} may have its own copy at {to}, whose data a shared folder would hide",
                 view.name
             ),
             suggestion: format!(
@@ -146,9 +149,15 @@ async fn attach(
             ),
         });
     }
-    let (placement, node) = (&view.spec.placement, view.node.as_ref());
-    let on_node_loss = Some(placement.on_node_loss);
-    let receiver = Receiver { placement, on_node_loss, node, is_brief: false, is_dry_run };
+    let (mut placement, wanted) = (view.spec.placement.clone(), &options.settings.placement);
+    wanted.change(&mut placement);
+    let receiver = Receiver {
+        placement: &placement,
+        on_node_loss: wanted.on_node_loss.map(|_| placement.on_node_loss),
+        node: view.node.as_ref(),
+        is_brief: false,
+        is_dry_run: options.dry_run,
+    };
     let copied = local_mounts::attach(context, folders, &mut local, receiver).await?;
     Ok((local, copied))
 }

@@ -35,7 +35,8 @@ impl<'a> Local<'a> {
         // These VMs keep their disks, and the copies on them.
         let machines: Vec<&VmView> = service.vms.iter().filter_map(|name| site.machines.get(name)).collect();
         let copied = service.each_file().filter(|(files, details)| {
-            details.is_copy || details.asks_copy || machines.iter().any(|vm| has_copy(vm, files))
+            let is_new = site.lacked_files(service, &files.to);
+            details.is_copy || details.asks_copy || machines.iter().any(|vm| has_copy(vm, files, is_new))
         });
         Self { site, reach, copied: copied.map(|(files, _)| files.to.clone()).collect() }
     }
@@ -101,10 +102,10 @@ impl<'a> Local<'a> {
     }
 }
 
-fn has_copy(vm: &VmView, files: &CopiedFiles) -> bool {
+fn has_copy(vm: &VmView, files: &CopiedFiles, is_new: bool) -> bool {
     let all = &vm.attachments;
     let are_in_place = vm.spec.labels.contains_key(FILES) && all.copies.is_empty() && all.shares.is_empty();
-    are_in_place
+    (are_in_place && !is_new)
         || all.copies.iter().any(|copy| copy.path == files.to && (files.read_only || !copy.read_only))
 }
 

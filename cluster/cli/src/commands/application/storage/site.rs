@@ -54,6 +54,10 @@ impl Site {
         site.sharing = Sharing::ask(context).await?;
         let vms = survey::vms(client, project, &wanted.name).await?.into_iter();
         site.vms = vms.filter(|vm| vm.desired != Desired::Gone).map(|vm| (vm.name.clone(), vm)).collect();
+        site.images = survey::images(client, project).await?;
+        let known = survey::application(client, project, &wanted.name).await?.unwrap_or_default();
+        let applied = revision::newest(&known).and_then(|newest| revision::restore(newest, &site.images));
+        site.applied = applied.ok().map(|(applied, _)| applied);
         if !wanted.together {
             site.machines = std::mem::take(&mut site.vms);
             return Ok(site);
@@ -71,10 +75,6 @@ impl Site {
             }
         }
         namesakes::check(wanted, site.vms.values(), site.volumes.values())?;
-        site.images = survey::images(client, project).await?;
-        let known = survey::application(client, project, &wanted.name).await?.unwrap_or_default();
-        let applied = revision::newest(&known).and_then(|newest| revision::restore(newest, &site.images));
-        site.applied = applied.ok().map(|(applied, _)| applied);
         Ok(site)
     }
 
@@ -99,6 +99,12 @@ impl Site {
     /// The VMs of a service that exist.
     pub fn vms_of<'a>(&'a self, service: &ComposeService) -> Vec<&'a VmView> {
         service.vms.iter().filter_map(|name| self.vms.get(name)).collect()
+    }
+
+    /// Whether the service is known to have been applied without files at this path.
+    pub fn lacked_files(&self, service: &ComposeService, to: &str) -> bool {
+        let applied = self.applied.as_ref().and_then(|applied| applied.service(&service.name));
+        applied.is_some_and(|applied| applied.files.iter().all(|files| files.to != to))
     }
 
     /// Whether a VM has used this volume, so that it may have data.
