@@ -55,12 +55,8 @@ fn program(options: &Options) -> Result<BpfProgram, BackendError> {
     let for_root = FOR_ROOT.iter().filter(|_| options.user.is_none());
     let mut rules: BTreeMap<_, _> = ALWAYS.iter().chain(for_root).map(|call| (*call, Vec::new())).collect();
     // Users of the host reach the folder through their own mounts, where such a program would give them the
-    // rights of its owner. A user's folders may need the set-gid bit, which a filter cannot tell from files.
-    let forbidden = match (options.allows_set_uid, &options.user) {
-        (true, _) => 0,
-        (false, Some(_)) => S_ISUID,
-        (false, None) => S_ISUID | S_ISGID,
-    };
+    // rights of its owner.
+    let forbidden = if options.allows_set_uid { 0 } else { S_ISUID | S_ISGID };
     for (call, mode) in WITH_MODE {
         rules.insert(call, only([(mode, MaskedEq(forbidden.into()), 0)])?);
     }

@@ -162,9 +162,11 @@ impl Owners {
         }
         // In both calls the host checks that the file is the user's, and notes the time of the change.
         let kind = host.mode & S_IFMT;
-        let part = if kind == S_IFLNK || after == before { SetattrValid::UID } else { SetattrValid::MODE };
-        let real =
-            SetattrIn { uid: self.user.into(), mode: on_host(kind | after.mode), ..SetattrIn::default() };
+        let mode = on_host(kind | after.mode);
+        // A needless `chmod` would remove a set-gid bit that the host has given to a folder.
+        let keeps_mode = kind == S_IFLNK || after == before || mode == host.mode & 0o1777;
+        let part = if keeps_mode { SetattrValid::UID } else { SetattrValid::MODE };
+        let real = SetattrIn { uid: self.user.into(), mode, ..SetattrIn::default() };
         let (host, _) = files.setattr(daemon(), node, real, None, part)?;
         if shown(record, &host) != after {
             // An owner that is lost with the VM would make a database unreadable at the next start.

@@ -51,7 +51,7 @@ impl Owner {
 /// file, because the guest's root expects to have it.
 pub fn on_host(mode: u32) -> u32 {
     match mode & S_IFMT {
-        S_IFDIR => mode & 0o3777 | 0o700,
+        S_IFDIR => mode & 0o1777 | 0o700,
         S_IFREG => mode & 0o1777 | 0o600,
         _ => mode & 0o777,
     }
@@ -105,7 +105,7 @@ mod tests {
     fn no_mode_makes_a_privileged_program_or_locks_the_user_out() {
         for mode in 0..=PERMISSIONS {
             assert_eq!(on_host(S_IFREG | mode) & 0o6600, 0o600);
-            assert_eq!(on_host(S_IFDIR | mode) & 0o4700, 0o700);
+            assert_eq!(on_host(S_IFDIR | mode) & 0o6700, 0o700);
             assert_eq!(on_host(S_IFREG | mode) & 0o177, mode & 0o177);
         }
     }

@@ -49,12 +49,14 @@ fn the_files_of_a_user_stay_the_users_and_keep_the_owners_that_the_guest_gave_th
     let Some(folder) = folder() else { return };
     let path = folder.path().join("data");
     let mut guest = Guest::mount(folder.path(), AS_USER);
-    assert_eq!(guest.owner(ROOT_ID), "4321:4321 755");
+    put(folder.path(), (4321, 4321), 0o2755);
+    assert_eq!(guest.owner(ROOT_ID), "4321:4321 2755");
     guest.chown(ROOT_ID, 999).unwrap();
+    assert_eq!(on_host(folder.path()), "4321:4321 2755");
     guest.chmod(ROOT_ID, 0o2700).unwrap();
     guest.caller = (70, 71);
     guest.create(ROOT_ID, "data", 0o400).unwrap();
-    assert_eq!([on_host(folder.path()), on_host(&path)], ["4321:4321 2700", "4321:4321 600"]);
+    assert_eq!([on_host(folder.path()), on_host(&path)], ["4321:4321 700", "4321:4321 600"]);
     assert_eq!(guest.create(ROOT_ID, "data", 0o666), Err(Errno::ESTALE));
     assert!(guest.end());
 
