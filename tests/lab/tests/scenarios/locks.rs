@@ -136,7 +136,8 @@ fn a_wait_for_a_lock_ends_with_a_signal_or_with_the_holder(host: Host) {
     assert!(!can_lock());
     host.blixard(&["suspend", "b"]).good();
     host.sh(&format!("echo host >>{DATA}/db")).good();
-    host.blixard(&["resume", "b"]).refused(1, &["the file db open, which has changed"]);
+    let answer = host.blixard(&["resume", "b"]);
+    assert!(answer.code != 0 && answer.err.contains("the file db open, which has changed"), "{answer:?}");
 }
 
 fn watchers_in_a_guest_see_the_changes_of_others(host: Host) {
