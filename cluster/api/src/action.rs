@@ -183,6 +183,7 @@ actions! {
     VmExec = "vm:exec", Write, Vm;
     VmConsole = "vm:console", Write, Vm;
     VolumeGrow = "volume:grow", Write, Volume;
+    VolumeUpdate = "volume:update", Write, Volume;
     VolumeMove = "volume:move", Write, Volume;
     VolumeExport = "volume:export", Write, Volume;
     VolumeImport = "volume:import", Write, Volume;

@@ -208,6 +208,9 @@ pub struct VolumeSpec {
     /// Name of its storage, or `local`. Absent: that of its first VM, or the default of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// The bound of its standby copy in milliseconds, or 0 for none. Absent: it keeps its setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_ms: Option<u64>,
     /// Several VMs can write to it. Like the labels, this applies only to a new volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
@@ -222,14 +225,14 @@ pub struct VolumeSpec {
 impl VolumeSpec {
     /// Whether it has settings that a volume does not get if it is created with its first VM.
     pub fn needs_request(&self) -> bool {
-        self.shared || !self.labels.is_empty()
+        self.shared || !self.labels.is_empty() || self.standby_ms.is_some()
     }
 
     /// The request that creates it for an application.
     pub fn request(&self, id: VolumeId, application: &str) -> CreateVolume {
-        let Self { name, size_mib, storage, shared, mut labels, .. } = self.clone();
+        let Self { name, size_mib, storage, standby_ms, shared, mut labels, .. } = self.clone();
         labels.insert(APP_LABEL.into(), application.into());
-        CreateVolume { size_mib, storage, shared, labels, ..CreateVolume::new(id, name) }
+        CreateVolume { size_mib, storage, standby_ms, shared, labels, ..CreateVolume::new(id, name) }
     }
 }
 

@@ -179,7 +179,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM runs or has never continued from its snapshot.
     pub async fn rescue_vm(&self, project: &ProjectStr, name: &str) -> Result<VmView, ClientError> {
-        self.call(endpoint::StartVm.at((project, name)).json(&StartVm { rescue: true, stay: false })).await
+        let start = StartVm { rescue: true, ..StartVm::default() };
+        self.call(endpoint::StartVm.at((project, name)).json(&start)).await
     }
 
     /// Changes a VM by a merge patch of its `name`, `spec` and `attachments`

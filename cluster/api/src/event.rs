@@ -42,7 +42,7 @@ pub struct Event {
 }
 
 /// All actions that this version knows.
-pub const ACTIONS: [&str; 44] = [
+pub const ACTIONS: [&str; 45] = [
     "agent-back",
     "agent-trouble",
     "anomaly",
@@ -59,6 +59,7 @@ pub const ACTIONS: [&str; 44] = [
     "ended",
     "expired",
     "failed",
+    "failed-over",
     "gap",
     "healthy",
     "joined",

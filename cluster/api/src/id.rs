@@ -15,6 +15,11 @@ id_type! {
     BackupId, "backup"
 }
 
+id_type! {
+    /// Identity of a standby copy.
+    StandbyId, "standby"
+}
+
 #[cfg(test)]
 mod tests {
     use blixard_vmm_api::VmId;

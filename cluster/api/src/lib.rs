@@ -105,6 +105,7 @@ pub mod server;
 pub mod service;
 pub mod share;
 pub mod sizes;
+pub mod standby;
 pub mod state_backup;
 pub mod stats;
 pub mod storage;
@@ -125,7 +126,7 @@ pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
-pub use id::{BackupId, JobId, MoveId, NotAnId, VolumeId};
+pub use id::{BackupId, JobId, MoveId, NotAnId, StandbyId, VolumeId};
 
 use std::net::IpAddr;
 

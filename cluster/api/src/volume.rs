@@ -124,6 +124,12 @@ pub struct NamedVolume {
     /// It is being moved to another storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<crate::storage::Moving>,
+    /// The most that the loss of its host may cost, in milliseconds of writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_ms: Option<u64>,
+    /// Its standby copy, if it or one of its VMs has `standby_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Box<crate::standby::StandbyView>>,
     /// Name of its node. Absent until it is used for the first time. On a storage, the node can change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -225,6 +231,11 @@ pub struct CreateVolume {
     /// the project. A shared volume is always local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// Another host keeps a copy that lacks at most so many milliseconds of writes: 3,000 to 3,600,000, or 0
+    /// for none. Absent: that of what is replaced, none for a copy, or else the default of the project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 3600000))]
+    pub standby_ms: Option<u64>,
     /// Name of its node. Absent: the node of what is copied, or else the node of the first VM that uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -258,6 +269,7 @@ impl CreateVolume {
             size_mib: None,
             grows: false,
             storage: None,
+            standby_ms: None,
             node: None,
             labels: BTreeMap::new(),
             copy_of: None,

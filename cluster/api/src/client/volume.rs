@@ -102,6 +102,20 @@ impl Client {
         self.call(endpoint::GrowVolume.at((project, name)).json(&GrowVolume { size_mib })).await
     }
 
+    /// Sets the bound of a volume's standby copy; 0 for none.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404, 409 if the volume cannot have a copy, 507 if the quota has no room for it.
+    pub async fn set_volume_standby(
+        &self,
+        project: &ProjectStr,
+        name: &str,
+        standby_ms: u64,
+    ) -> Result<NamedVolume, ClientError> {
+        let body = crate::standby::SetStandby { standby_ms };
+        self.call(endpoint::SetVolumeStandby.at((project, name)).json(&body)).await
+    }
+
     /// Returns the content of a named volume or snapshot: a raw disk.
     ///
     /// # Errors

@@ -5,7 +5,7 @@
 //!   created with `import`.
 
 use super::prelude::*;
-use crate::volume;
+use crate::{standby, volume};
 
 const GROUP: Group = Group {
     name: "volumes",
@@ -39,6 +39,10 @@ endpoints! {
     /// Enlarge a volume
     GrowVolume: POST "/v1/projects/{project}/volumes/{name}:grow", VolumeGrow,
         Json<volume::GrowVolume> => Json<volume::NamedVolume>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Give a volume a standby copy, or remove that
+    SetVolumeStandby: POST "/v1/projects/{project}/volumes/{name}:standby", VolumeUpdate,
+        Json<standby::SetStandby> => Json<volume::NamedVolume>, [Keyed, Conditional, Tagged, Fails(&[507])];
 
     /// Download a volume
     ExportVolume: POST "/v1/projects/{project}/volumes/{name}:export", VolumeExport,

@@ -22,6 +22,10 @@ pub struct Sizes {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 16, maximum = 16777216))]
     pub disk_mib: Option<u64>,
+    /// The `standby_ms` of new VMs and volumes that can have one and are not disposable. 0: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 3600000))]
+    pub standby_ms: Option<u64>,
 }
 
 impl Sizes {
@@ -37,6 +41,7 @@ impl Sizes {
             vcpus: self.vcpus.or(other.vcpus),
             memory_mib: self.memory_mib.or(other.memory_mib),
             disk_mib: self.disk_mib.or(other.disk_mib),
+            standby_ms: self.standby_ms.or(other.standby_ms),
         }
     }
 }

@@ -30,6 +30,7 @@ impl VmSpec {
             vcpus: unstated.vcpus.map(|_| usual.vcpus.unwrap_or(self.vcpus)),
             memory_mib: unstated.memory_mib.map(|_| usual.memory_mib.unwrap_or(self.memory_mib)),
             disk_mib: unstated.disk.then(|| usual.disk_mib.unwrap_or(self.disk_mib)),
+            standby_ms: None,
         };
         let most = defaults.and_then(|defaults| defaults.estimate_mib_max).unwrap_or(u32::MAX);
         // A lower limit must not take away what a VM has got.
@@ -48,7 +49,8 @@ impl VmSpec {
         if !known.default_sizes.is_empty() {
             return known.default_sizes;
         }
-        Sizes { vcpus: Some(self.vcpus), memory_mib: Some(self.memory_mib), disk_mib: Some(self.disk_mib) }
+        let (vcpus, memory_mib, disk_mib) = (Some(self.vcpus), Some(self.memory_mib), Some(self.disk_mib));
+        Sizes { vcpus, memory_mib, disk_mib, standby_ms: None }
     }
 
     fn estimate_mib(&self, attachments: &Attachments) -> u32 {

@@ -125,6 +125,12 @@ pub struct VmSpec {
     /// gets the project's default without it. Absent in a response: the disk is on the VM's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// Another host keeps a copy of all its disks. If its host is lost, it boots from that copy and has lost
+    /// at most so many milliseconds of writes: 3,000 to 3,600,000. A request may also say 0 for no copy. A new
+    /// VM gets the project's default without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 3600000))]
+    pub standby_ms: Option<u64>,
     /// The defaults that the VM got for sizes that were not stated. If a request for a new VM or job leaves
     /// out a size, the node takes the default of the project and notes it here. With `disk_mib` here, the
     /// disk grows when it gets full.
@@ -213,6 +219,7 @@ impl VmSpec {
             memory_mib: memory_default(),
             disk_mib: disk_default(),
             storage: None,
+            standby_ms: None,
             default_sizes: Sizes::default(),
             unstated: Unstated::default(),
             entrypoint: None,
@@ -307,6 +314,10 @@ pub struct StartVm {
     /// Refuse if the VM is suspended and its node has no room. Otherwise it then goes to another node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stay: bool,
+    /// Boot from the standby copy, even if that is behind. The writes that it lacks stay on the lost host.
+    /// Refused unless that host is down. Also needs the action `vm:restore`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub from_standby: bool,
 }
 
 /// Body of a stop or restart request; it may be empty.

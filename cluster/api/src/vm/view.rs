@@ -107,6 +107,9 @@ pub struct VmView {
     /// Its disk is being moved to another storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<crate::storage::Moving>,
+    /// Its standby copy, if it or one of its volumes has `standby_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Box<crate::standby::StandbyView>>,
     /// It has its disk or volumes on a storage, and no volume on its host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub volumes_on_storages: bool,
