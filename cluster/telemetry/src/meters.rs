@@ -11,6 +11,8 @@ const SECONDS: &[f64] = &[0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025,
 const SHORT: &[f64] = &[0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
 /// Bounds in seconds for a start or a download.
 const LONG: &[f64] = &[0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0];
+/// Bounds in seconds for the age of a standby copy.
+const AGES: &[f64] = &[0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 120.0, 600.0];
 /// Bounds in bytes.
 const BYTES: &[f64] = &[256.0, 1024.0, 4096.0, 16_384.0, 65_536.0, 1_048_576.0, 16_777_216.0, 268_435_456.0];
 
@@ -39,6 +41,7 @@ families! { COUNTERS of Counter:
     FETCHES = "blixard_image_fetches_total", "Copies of images and kernels from other nodes", &["result"];
     MOVES = "blixard_moves_total", "Moves from this node, by result", &["result"];
     MOVED_BYTES = "blixard_moved_bytes_total", "Bytes that ended moves have copied from this node", &["kind"];
+    CUTS = "blixard_standby_cuts_total", "Cuts that this node has sent to standbys, by result", &["result"];
     STARTS = "blixard_vm_starts_total", "Starts of VMs on this host, by result", &["result"];
     VMM_FAILURES = "blixard_vmm_failures_total", "VMMs that ended by a fault of their own", &["reason"];
     AGENT_RESTARTS = "blixard_agent_restarts_total", "Restarts of the agent that this node has seen", &[];
@@ -57,6 +60,8 @@ families! { HISTOGRAMS of Histogram:
     DECISION_TIME = "blixard_scheduler_decision_seconds", "Time to choose a node for a new VM", &[], SHORT;
     PULL_TIME = "blixard_image_pull_seconds", "Time to download and import an image", &[], LONG;
     MOVE_PAUSE = "blixard_move_pause_seconds", "Time for which a move has paused its guest", &[], SHORT;
+    CUT_AGE = "blixard_standby_cut_age_seconds", "Age of a copy just before its next cut", &[], AGES;
+    HOLD_TIME = "blixard_standby_hold_seconds", "Time for which a cut has held the writes of a guest", &[], SHORT;
     START_TIME = "blixard_vm_start_seconds", "Time from the agent's first step to a ready guest", &[], LONG;
     STEP_TIME = "blixard_vm_start_step_seconds", "Time of each step of a start", &["step"], SECONDS;
 }
@@ -70,12 +75,13 @@ pub fn prepare() -> Result<(), prometheus::Error> {
     let registry = Registry::new();
     COUNTERS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
     HISTOGRAMS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
-    let results: [(&Counter, &[&str]); 10] = [
+    let results: [(&Counter, &[&str]); 11] = [
         (&PROPOSALS, &["applied", "refused", "failed"]),
         (&DECISIONS, &["placed", "preempting", "no_room"]),
         (&PULLS, &["done", "failed"]),
         (&FETCHES, &["done", "failed"]),
         (&MOVES, &["done", "failed"]),
+        (&CUTS, &["done", "failed"]),
         (&MOVED_BYTES, &["disk", "memory"]),
         (&STARTS, &["ready", "failed", "stopped"]),
         (&VMM_FAILURES, &["internal", "forbidden"]),

@@ -48,6 +48,8 @@ pub enum Kind {
     Rebuild,
     /// A message between the source and the target of a move, as JSON.
     Move,
+    /// A message between the source and the standby of a copy of disks.
+    Standby,
 }
 
 impl Kind {
@@ -67,6 +69,7 @@ impl Kind {
             Self::Move => 12,
             Self::ContentOffer => 13,
             Self::ContentWant => 14,
+            Self::Standby => 15,
         }
     }
 
@@ -82,6 +85,7 @@ impl Kind {
             Self::Rebuild => "rebuild",
             Self::Greeting => "greeting",
             Self::Move => "move",
+            Self::Standby => "standby",
         };
         PEER_MESSAGES.add(&[direction, kind], 1);
         PEER_BYTES.add(&[direction, kind], length as u64);
@@ -90,7 +94,7 @@ impl Kind {
     fn of(byte: u8) -> Option<Self> {
         let of_raft = [Self::Append, Self::Call, Self::SnapshotBegin, Self::SnapshotPart, Self::SnapshotEnd];
         let others = [Self::ContentBegin, Self::ContentPart, Self::ContentEnd, Self::Requests, Self::Rebuild];
-        let newer = [Self::Greeting, Self::Move, Self::ContentOffer, Self::ContentWant];
+        let newer = [Self::Greeting, Self::Move, Self::ContentOffer, Self::ContentWant, Self::Standby];
         of_raft.into_iter().chain(others).chain(newer).find(|kind| kind.byte() == byte)
     }
 }

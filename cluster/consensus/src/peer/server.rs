@@ -38,7 +38,7 @@ const VOUCHED_MAX: Duration = Duration::from_secs(10);
 /// Append requests that are read ahead.
 const REQUESTS_AHEAD: usize = 64;
 
-/// A connection that a member has opened for a move.
+/// A connection that a member has opened for a move or a standby.
 pub struct MoveConnection {
     /// The member.
     pub node: NodeId,
@@ -66,6 +66,8 @@ pub struct PeerServer {
     requests: mpsc::Sender<Box<dyn Stream>>,
     /// Accepts the connections for moves.
     moves: Option<mpsc::Sender<MoveConnection>>,
+    /// Accepts the connections for standbys.
+    standbys: Option<mpsc::Sender<MoveConnection>>,
     stop: CancellationToken,
 }
 
@@ -79,12 +81,18 @@ impl PeerServer {
         requests: mpsc::Sender<Box<dyn Stream>>,
         stop: CancellationToken,
     ) -> Self {
-        Self { consensus, cluster, folder, content: Arc::new(content), requests, moves: None, stop }
+        let content = Arc::new(content);
+        Self { consensus, cluster, folder, content, requests, moves: None, standbys: None, stop }
     }
 
     /// Passes the connections for moves to `moves`, instead of closing them.
     pub fn with_moves(self, moves: mpsc::Sender<MoveConnection>) -> Self {
         Self { moves: Some(moves), ..self }
+    }
+
+    /// Passes the connections for standbys to `standbys`, instead of closing them.
+    pub fn with_standbys(self, standbys: mpsc::Sender<MoveConnection>) -> Self {
+        Self { standbys: Some(standbys), ..self }
     }
 
     /// Identifies the member at the other end and serves its connection until it ends. Errors are logged
@@ -205,11 +213,12 @@ impl PeerServer {
                 stream.shutdown().await
             }
             Kind::Requests => self.requests(stream, node).await,
-            // The removal of a member fails its moves, which closes their connections.
-            Kind::Move => {
+            // The removal of a member ends its moves and standbys, which closes their connections.
+            kind @ (Kind::Move | Kind::Standby) => {
                 let connection = MoveConnection { node, opening: first.content, stream: Box::new(stream) };
-                let moves = self.moves.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-                moves.send(connection).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+                let taker = if kind == Kind::Move { &self.moves } else { &self.standbys };
+                let taker = taker.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+                taker.send(connection).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
             }
             Kind::Rebuild => {
                 let (answer, snapshot) = match self.consensus.forget(node).await {
