@@ -115,6 +115,7 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
         events: vec![],
         unassigned: true,
         out_of_memory: false,
+        standby: None,
         changes: std::collections::BTreeMap::new(),
     })
 }
@@ -254,6 +255,7 @@ mod tests {
             events,
             unassigned: false,
             out_of_memory: false,
+            standby: None,
             changes: std::collections::BTreeMap::new(),
         };
         let files = host.config.files_of(vm);
@@ -337,6 +339,7 @@ mod tests {
                 events: vec![],
                 unassigned: false,
                 out_of_memory: false,
+                standby: None,
                 changes: std::collections::BTreeMap::new(),
             };
             start_outcome(&Recorded::default(), None, vmm, Some(record), false).guest_ready

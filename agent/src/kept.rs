@@ -237,6 +237,7 @@ fn describe(host: &Host, id: VmId, vm: VmId) -> KeptDisk {
         since_ms: unix_ms(),
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
         vm_removed: core.keep_plan(vm).is_some(),
+        diverged: false,
         image: recorded.and_then(|recorded| recorded.image),
         shared: recorded.is_none() && core.named.is_shared(vm),
     }

@@ -169,6 +169,7 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
             migration: None,
             can_migrate: false,
             has_secrets: false,
+            standby: None,
         };
         let told = serde_json::to_vec(&FromVmm::Event(Event::Changed(status))).unwrap();
         send(agent.as_raw_fd(), &told, MsgFlags::empty()).unwrap();
@@ -306,6 +307,7 @@ fn a_start_that_ran_and_ended_while_there_was_no_agent_is_not_repeated() {
         events: vec![],
         unassigned: false,
         out_of_memory: false,
+        standby: None,
         changes: std::collections::BTreeMap::new(),
     };
     let ended = serde_json::to_vec(&ended).unwrap();

@@ -14,6 +14,7 @@ use blixard_vmm_api::config::{CONFIG_BYTES_MAX, PASSTHROUGH_ARGUMENT};
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::spare::PROCESS_NAME;
+use blixard_vmm_api::standby::Tracking;
 use blixard_vmm_api::stats::FlightEvent;
 use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use blixard_vmm_api::{ExitReason, VmConfig, VmId};
@@ -127,6 +128,7 @@ pub struct End {
     unassigned: bool,
     out_of_memory: bool,
     changes: BTreeMap<String, Changes>,
+    standby: Option<Tracking>,
 }
 
 impl End {
@@ -140,6 +142,7 @@ impl End {
             events: vec![],
             unassigned: false,
             out_of_memory: false,
+            standby: None,
             changes: BTreeMap::new(),
         }
     }
@@ -264,7 +267,7 @@ pub(crate) fn run_machine<P: Processor>(
         None => start(&config, given),
     };
     let mut out_of_memory = false;
-    let mut changes = BTreeMap::new();
+    let (mut changes, standby) = (BTreeMap::new(), None);
     let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();
@@ -290,6 +293,7 @@ pub(crate) fn run_machine<P: Processor>(
         unassigned,
         out_of_memory,
         changes,
+        standby,
     }
 }
 
@@ -342,6 +346,7 @@ fn record_panics(record: RawFd, vm: VmId) {
             events,
             unassigned: false,
             out_of_memory: false,
+            standby: None,
             changes: BTreeMap::new(),
         };
         if let Ok(text) = serde_json::to_vec(&record_of_end) {
@@ -355,7 +360,8 @@ fn record_panics(record: RawFd, vm: VmId) {
 
 /// Writes the exit record, prints the reason of an abnormal end, and returns the exit code.
 pub fn finish(end: End) -> u8 {
-    let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory, changes } = end;
+    let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory, changes, standby } =
+        end;
     if let Some((mut file, vm)) = record {
         let record = ExitRecord {
             vm,
@@ -366,6 +372,7 @@ pub fn finish(end: End) -> u8 {
             unassigned,
             out_of_memory,
             changes,
+            standby,
         };
         let written =
             serde_json::to_vec(&record).map_err(io::Error::other).and_then(|text| file.write_all(&text));

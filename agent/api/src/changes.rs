@@ -73,6 +73,7 @@ impl HostPlan {
             volumes: _,
             copy_by: _,
             memo: _,
+            standby: _,
         } = self;
         (networks, name_options, outbound) == (&other.networks, &other.name_options, &other.outbound)
             && (cluster, leased, keeps_all) == (&other.cluster, &other.leased, &other.keeps_all)

@@ -22,6 +22,7 @@ use crate::plan::{Generation, HostPlan};
 use crate::protocol::{self, Numbered};
 use crate::report::HostReport;
 use crate::request::{Finding, OBSERVE_WAIT_MS_MAX, Problem, Reply, Request};
+use crate::standby::{Opened, StandbyRequest};
 use crate::usage::{HostUsage, Scope};
 
 /// Longest time an ordinary call may take.
@@ -380,6 +381,17 @@ impl AgentClient {
             (Reply::Move(reply), files) if files.len() == usize::from(reply == MoveReply::Stream) => {
                 Ok((reply, files.into_iter().next()))
             }
+            _ => Err(AgentError::Confused),
+        }
+    }
+
+    /// See [`Request::Standby`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn standby(&self, request: StandbyRequest) -> Result<Opened, AgentError> {
+        match self.call(&Request::Standby(request), None, MOVE_TIME_MAX)? {
+            (Reply::Standby(reply), files) => Ok(Opened { reply, files }),
             _ => Err(AgentError::Confused),
         }
     }

@@ -13,6 +13,7 @@
 //! * [`capture`]: copies of disks for backups
 //! * [`storage`]: volumes on Ceph
 //! * [`moves`]: moves of VMs and volumes between hosts
+//! * [`standby`]: copies of the disks of other hosts
 //! * [`memory_key`]: keys for the saved memory of VMs with secrets
 //! * [`held`]: the node's own record of its lease, in a file
 //! * [`reserve`]: reserved disk space, with which both can write their records on a full disk
@@ -31,6 +32,7 @@ pub mod protocol;
 pub mod report;
 pub mod request;
 pub mod reserve;
+pub mod standby;
 pub mod storage;
 mod upgrade;
 pub mod usage;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::plan::{Epoch, Generation, Start};
+use crate::standby::CopyReport;
 use crate::storage::StorageState;
 
 /// The observed state of one host.
@@ -76,6 +77,9 @@ pub struct HostReport {
     /// The names of the [keys](crate::memory_key) that the agent waits for. The node must send them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub wanted_keys: BTreeSet<String>,
+    /// The copies of the disks of other hosts, by their own ids.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub copies: BTreeMap<VmId, CopyReport>,
 }
 
 /// The observed state of a named volume.
@@ -128,6 +132,10 @@ pub struct KeptDisk {
     /// It was a shared volume, and can become one again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
+    /// Its standby was promoted, so it may have writes that exist nowhere else. It never expires, and only
+    /// a user can give it to a VM or volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub diverged: bool,
 }
 
 impl KeptDisk {

@@ -14,6 +14,7 @@ use crate::memory_key::MemoryKey;
 use crate::moves::{MoveReply, MoveRequest};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
+use crate::standby::{StandbyReply, StandbyRequest};
 use crate::usage::HostUsage;
 
 /// Longest time that [`Request::Observe`] waits, in milliseconds.
@@ -192,6 +193,8 @@ pub enum Request {
         /// The step.
         request: MoveRequest,
     },
+    /// Open disks for a standby. Returns [`Reply::Standby`].
+    Standby(StandbyRequest),
 }
 
 /// The reply to a request.
@@ -220,6 +223,8 @@ pub enum Reply {
     Routing(RoutingStatus),
     /// The result of a step of a move.
     Move(MoveReply),
+    /// The result of a request about standbys, which may carry descriptors.
+    Standby(StandbyReply),
     /// The request was refused.
     Refused(Problem),
 }

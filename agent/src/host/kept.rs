@@ -77,6 +77,7 @@ impl Kept {
             went_back: false,
             image: None,
             vm_removed: false,
+            diverged: false,
             shared: false,
         };
         self.disks().insert(id, (disk, State::Here));

@@ -187,6 +187,7 @@ impl Server {
                 let _one = self.copy_permit()?;
                 copying::import_disk(host, vm, &file.into()).map(|()| (Reply::Done, vec![]))
             }
+            Request::Standby(_) => Err(refused(ProblemKind::NotNow, "this agent has no standbys")),
             Request::Move { id, request } => {
                 // The node of another cluster must not read or write the disks of this one.
                 if !host.freezer.accepts_renewals_from(node) {

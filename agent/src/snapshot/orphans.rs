@@ -94,6 +94,7 @@ fn describe(host: &Host, saved: &Saved, label: Label) -> Result<Option<KeptDisk>
         went_back: false,
         image: label.image,
         vm_removed: false,
+        diverged: false,
         shared: false,
     }))
 }

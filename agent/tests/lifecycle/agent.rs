@@ -268,6 +268,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         isolated: false,
         inactive: None,
         idle_suspend_ms: None,
+        standby: None,
     }
 }
 

@@ -100,6 +100,7 @@ pub fn end(config: &VmConfig, reason: ExitReason) -> ! {
         events: vec![],
         unassigned: ["spoiled", "unfit", "choosy", "liar"].contains(&name(config)),
         out_of_memory: false,
+        standby: None,
         changes: if name(config) == WRITER { writer::last_changes(config) } else { BTreeMap::new() },
     };
     let number = config.descriptors[config.exit_record.as_ref().unwrap()];
@@ -465,5 +466,6 @@ fn status(config: &VmConfig) -> Status {
         migration: *guest::MIGRATION.lock().unwrap(),
         can_migrate: name(config) != "old",
         has_secrets: name(config) == "adopted",
+        standby: None,
     }
 }

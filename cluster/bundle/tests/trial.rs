@@ -243,6 +243,7 @@ fn an_interrupted_long_trial_reports_and_removes_its_kept_disk_but_not_that_of_a
             went_back: true,
             image: None,
             vm_removed: false,
+            diverged: false,
             shared: false,
         });
     }

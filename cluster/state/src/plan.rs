@@ -117,6 +117,7 @@ pub(crate) fn plan_with(
         memo: state.memo_for(node, listed()),
         storage: storage::plan::planned(state, node, all),
         moves: Default::default(),
+        standby: Default::default(),
         cpu: state.cpu_baseline(node),
         kernels: state.kernels().map(|kernel| (kernel.name.clone(), kernel_plan(kernel))).collect(),
     };

@@ -244,6 +244,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
             went_back: false,
             image: None,
             vm_removed: false,
+            diverged: false,
             shared: false,
         });
     }

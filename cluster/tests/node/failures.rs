@@ -197,6 +197,7 @@ fn a_disposable_vm_leaves_no_kept_disk_and_takes_no_other_along() {
             went_back: false,
             image: None,
             vm_removed: false,
+            diverged: false,
             shared: false,
         });
     };

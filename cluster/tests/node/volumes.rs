@@ -71,6 +71,7 @@ pub fn kept_disk(number: u128, vm: u128) -> KeptDisk {
         went_back: false,
         image: None,
         vm_removed: false,
+        diverged: false,
         shared: false,
     }
 }
@@ -136,6 +137,7 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
             went_back: false,
             image: None,
             vm_removed: false,
+            diverged: false,
             shared: false,
         });
     }
@@ -172,6 +174,7 @@ fn kept_in_shop(number: u128, name: &str) -> KeptDisk {
         went_back: false,
         image: None,
         vm_removed: false,
+        diverged: false,
         shared: false,
     }
 }
@@ -234,6 +237,7 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
             went_back: false,
             image: None,
             vm_removed: false,
+            diverged: false,
             shared: false,
         });
     }

@@ -240,7 +240,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             (_, MoveRequest::Prepare(_) | MoveRequest::Complete) => plain(Reply::Move(MoveReply::Done)),
             _ => refused(ProblemKind::Invalid, "this agent has no VMM"),
         },
-        Request::StopAll { .. } | Request::Admit(_) | Request::PutKey { .. } => {
+        Request::StopAll { .. } | Request::Admit(_) | Request::PutKey { .. } | Request::Standby(_) => {
             refused(ProblemKind::Invalid, "this agent has no host")
         }
         Request::Doctor => plain(Reply::Findings(vec![Finding {

@@ -100,6 +100,7 @@ impl World {
             cpu: None,
             arriving: Vec::new(),
             wanted_keys: Default::default(),
+            copies: Default::default(),
         }
     }
 
@@ -137,6 +138,7 @@ impl World {
                 went_back: false,
                 image: None,
                 vm_removed: true,
+                diverged: false,
                 shared: false,
             });
         }

@@ -22,6 +22,7 @@ pub use crate::mac::{MacAddr, NotAMacAddr};
 use crate::migration::Incoming;
 use crate::rate::RateLimit;
 use crate::snapshot::{MemoryConfig, RestoreConfig};
+use crate::standby::Tracking;
 
 /// The last argument of a VMM whose configuration has [`VmConfig::passthrough`]. The VMM applies its seccomp
 /// filter before it reads the configuration, and allows the calls of VFIO only with this argument.
@@ -119,6 +120,9 @@ pub struct VmConfig {
     /// from `restore`, and then waits for the configuration of a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<DescriptorName>,
+    /// Record writes for a [standby](crate::standby) from the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Tracking>,
     /// Descriptor numbers by name. Each name is used exactly once above.
     pub descriptors: BTreeMap<DescriptorName, i32>,
 }
@@ -157,6 +161,7 @@ impl VmConfig {
             restore: None,
             incoming: None,
             handover: None,
+            standby: None,
             descriptors: BTreeMap::new(),
         }
     }

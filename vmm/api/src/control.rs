@@ -20,6 +20,7 @@ use crate::id::VmId;
 use crate::migration::{self, Migration, Progress};
 use crate::shortage::Shortage;
 use crate::snapshot::{SnapshotKind, SnapshotMade};
+use crate::standby::Tracking;
 use crate::stats::Samples;
 
 /// Longest message in bytes, either way.
@@ -130,6 +131,19 @@ pub enum Request {
     },
     /// A step of a live migration to another VMM.
     Migrate(migration::Request),
+    /// Makes the SEQPACKET socket that is passed with the request the channel of the
+    /// [standby](crate::standby), and closes the previous one.
+    OpenStandby {
+        /// The period that begins, unless the VMM records writes for a standby already.
+        period: u64,
+    },
+    /// Like [`crate::standby::Request::Disarm`].
+    Disarm {
+        /// A committed claim.
+        claim: u64,
+    },
+    /// The VM has no standby any more: disarms the VMM, closes the channel, and forgets the writes.
+    EndStandby,
 }
 
 /// The reply to a request.
@@ -220,6 +234,9 @@ pub struct Status {
     /// The guest has got secrets in this start. A change of this field causes no event.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_secrets: bool,
+    /// How the VMM records writes for a standby, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Tracking>,
 }
 
 /// Whether the vCPUs of a VM run.

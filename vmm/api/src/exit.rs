@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::changes::Changes;
 use crate::guest::WorkloadExit;
 use crate::id::VmId;
+use crate::standby::Tracking;
 use crate::stats::FlightEvent;
 
 /// What precedes the words of a guest in a log. They may quote its command, so `doctor --report` cuts
@@ -115,4 +116,7 @@ pub struct ExitRecord {
     /// The changes that no client has taken, by the id of each writable disk. Empty after an abnormal end.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub changes: BTreeMap<String, Changes>,
+    /// The end of the tracking for a standby. It has a cut only if the disks are equal to the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Tracking>,
 }

@@ -7,6 +7,7 @@
 //! * [`control`]: requests to a running VMM, its replies, and the events it sends
 //! * [`migration`]: sends a running VM to another VMM
 //! * [`changes`]: the segments of a disk that a guest has changed
+//! * [`standby`]: cuts of a running VM's disks, for a copy on another host
 //! * [`exit`]: why a VM ended, as a value and as a process exit code
 //! * [`guest`]: the configuration of a guest, and the messages between host and guest over vsock
 //! * [`identity`]: the identity that a restored or forked guest takes on
@@ -48,6 +49,7 @@ pub mod shortage;
 pub mod signal;
 pub mod snapshot;
 pub mod spare;
+pub mod standby;
 pub mod stats;
 pub mod streams;
 pub mod template;

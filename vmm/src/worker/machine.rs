@@ -160,6 +160,7 @@ impl<P: Processor> Machine<P> {
             migration: self.migration(),
             can_migrate: !self.has_file_system() && !self.has_host_devices,
             has_secrets: self.log_mask.has_values(),
+            standby: None,
         })
     }
 
@@ -343,6 +344,9 @@ impl<P: Processor> Machine<P> {
             Request::StopHinting => self.ask_balloon(Balloon::stop_hinting),
             Request::Metrics { from } => Reply::Metrics(self.samples().page(*from)),
             Request::SaveFileSystem { tag } => self.save_file_system(tag, given.pop()),
+            Request::OpenStandby { .. } | Request::Disarm { .. } | Request::EndStandby => {
+                Reply::Refused { reason: "this VMM has no standby".into() }
+            }
             Request::Migrate(request) => self.migrate(request, given, poll, console),
         };
         (reply, vec![])

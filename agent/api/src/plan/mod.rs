@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::moves::MovesPlan;
+use crate::standby::StandbyPlan;
 use crate::storage::StoragePlan;
 
 pub use vm::{DomainsPlan, Epoch, ForkPlan, Inactive, LimitsPlan, NicPlan, OnLeaseEnd, Run, Start, VmPlan};
@@ -109,6 +110,9 @@ pub struct HostPlan {
     /// Moves from and to this host.
     #[serde(default, skip_serializing_if = "MovesPlan::is_empty")]
     pub moves: MovesPlan,
+    /// Copies of the disks of other hosts, and what a failover has left.
+    #[serde(default, skip_serializing_if = "StandbyPlan::is_empty")]
+    pub standby: StandbyPlan,
     /// The processor that guests get with each new start. Absent: all that this host has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,

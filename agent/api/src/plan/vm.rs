@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::volume::{DiskPlan, MountPlan, SharePlan};
 use crate::blob::BlobRef;
+use crate::standby::VmStandby;
 
 /// Number of a VM's placement, increased each time that the VM is placed. It is a fencing token: an older
 /// placement never replaces a newer one.
@@ -142,12 +143,20 @@ pub struct VmPlan {
     /// or a request needs the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_suspend_ms: Option<u64>,
+    /// Another host keeps a copy of its disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<VmStandby>,
 }
 
 impl VmPlan {
     /// Whether the nics of a copy from [`Self::with_outbound`] have rules.
     pub fn has_outbound(&self) -> bool {
         self.nics().any(|nic| !nic.spec.outbound.is_open())
+    }
+
+    /// Whether it must not run without a lease.
+    pub fn freezes(&self) -> bool {
+        self.on_lease_end == OnLeaseEnd::Freeze || self.standby.is_some()
     }
 
     /// All its nics, in the order of the bus.

@@ -30,6 +30,7 @@ impl Host {
             unusable_devices: Default::default(),
             storages: Default::default(),
             wanted_keys: Default::default(),
+            copies: Default::default(),
             cpu: None,
             arriving: table.moves.arriving(),
         }

@@ -67,6 +67,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         isolated: false,
         inactive: None,
         idle_suspend_ms: None,
+        standby: None,
     }
 }
 

@@ -115,6 +115,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
         },
         inactive: vm.inactive,
         idle_suspend_ms: vm.attachments.idle_suspend_ms,
+        standby: None,
     }
 }
 

@@ -20,6 +20,7 @@ fn disk(number: u128) -> KeptDisk {
         since_ms: 1,
         went_back: false,
         vm_removed: false,
+        diverged: false,
         image: None,
         shared: false,
     }

@@ -94,6 +94,7 @@ fn status(vm: &Vm, state: &State) -> Status {
         migration: state.migration,
         can_migrate: vm.workload() != ["pinned"],
         has_secrets: false,
+        standby: None,
     }
 }
 

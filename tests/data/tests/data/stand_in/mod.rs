@@ -126,6 +126,7 @@ impl Vm {
             events: vec![],
             unassigned: false,
             out_of_memory: false,
+            standby: None,
             changes: self.last_changes(&mut disks),
         };
         self.file(self.config.exit_record.as_ref().unwrap())
