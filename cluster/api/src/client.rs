@@ -237,6 +237,14 @@ impl Client {
         self.upgrade(endpoint::OpenVmConsoleRaw.at((project, name))).await
     }
 
+    /// Opens a disk of a snapshot or backup for [`blixard_util::remote_disk`].
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404.
+    pub async fn read_saved_disk(&self, project: &ProjectStr, name: &str) -> Result<Stream, ClientError> {
+        self.upgrade(endpoint::ReadSavedDisk.at((project, name))).await
+    }
+
     /// Imports a kernel bundle.
     ///
     /// # Errors

@@ -25,6 +25,7 @@ mod room;
 mod save;
 mod scrub;
 mod segments;
+mod serve;
 mod session;
 mod store;
 mod survey;

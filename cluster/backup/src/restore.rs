@@ -105,7 +105,7 @@ impl Repository {
         self.read(id, Output { name, file: None, is_strict: false, progress, intact: None })
     }
 
-    fn with_backup<T>(
+    pub(crate) fn with_backup<T>(
         &self,
         id: BackupId,
         work: impl FnOnce(&Session, &Reader) -> Result<T, Error>,
@@ -172,20 +172,26 @@ impl Repository {
         Ok(damage)
     }
 
-    /// Reads pieces that are close together in one pack.
-    fn read_pieces(&self, pieces: &[Piece], output: Output) -> Result<Damage, Error> {
-        let mut damage = Damage::default();
-        let Some((first, last)) = pieces.first().zip(pieces.last()) else { return Ok(damage) };
+    /// Reads pieces that are close together in one pack. The result gives the content of each intact one.
+    pub(crate) fn read_request(&self, pieces: &[Piece]) -> Result<impl Fn(&Piece) -> Option<Vec<u8>>, Error> {
+        let (first, last) =
+            pieces.first().zip(pieces.last()).ok_or(Error::Invalid("nothing to read".into()))?;
         let start = first.in_pack.start;
         let part =
             self.store.read_part(&backend::path(FileType::Pack, &first.pack), start..last.in_pack.end)?;
-        let open = |piece: &Piece| {
+        Ok(move |piece: &Piece| {
             let position = |offset: u64| usize::try_from(offset - start).ok();
             let sealed = part.get(position(piece.in_pack.start)?..position(piece.in_pack.end)?)?;
             self.cipher.open_blob(sealed, &piece.blob, piece.uncompressed_bytes)
-        };
+        })
+    }
+
+    fn read_pieces(&self, pieces: &[Piece], output: Output) -> Result<Damage, Error> {
+        let mut damage = Damage::default();
+        let Some(first) = pieces.first() else { return Ok(damage) };
+        let open = self.read_request(pieces)?;
         for copies in pieces.chunk_by(|a, b| a.in_pack == b.in_pack) {
-            let content = copies.first().and_then(open);
+            let content = copies.first().and_then(&open);
             if let Some(intact) = output.intact.filter(|_| content.is_some()) {
                 ignore_poison(intact.lock()).extend(copies.first().map(|piece| piece.blob));
             }
@@ -207,7 +213,7 @@ impl Repository {
 }
 
 /// Divides pieces into those that one request can read.
-fn requests(mut pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
+pub(crate) fn requests(mut pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
     pieces.sort_by_key(|piece| (piece.pack, piece.in_pack.start));
     let mut all: Vec<Vec<Piece>> = Vec::new();
     for piece in pieces {

@@ -32,7 +32,7 @@ use crate::operations::images::pull;
 use crate::operations::options::ReadLog;
 use crate::operations::vms::{logs, streams};
 use crate::operations::volumes::{export, of_vm, transfer};
-use crate::operations::{Api, Failure, Input, Reply, Shared, audit, backups, secrets, usage};
+use crate::operations::{Api, Failure, Input, Reply, Shared, audit, backups, saved_files, secrets, usage};
 use crate::raft::peer::Stream;
 use crate::state::NodeId;
 use crate::subnet;
@@ -159,6 +159,7 @@ async fn vm(
 async fn volume(
     State(api): State<Shared>,
     Path((project, name)): Path<(ProjectName, String)>,
+    Extension(caller): Extension<Grant>,
     head: Parts,
     content: Body,
 ) -> Result<Response, Failure> {
@@ -169,6 +170,11 @@ async fn volume(
         "export" => {
             let disk = export::volume_here(&api, volume.id, DiskFormat::read(&head)?).await?;
             Ok(respond::stream(respond::BYTES, disk))
+        }
+        "read" if volume.snapshot => {
+            raw_stream::check(&head)?;
+            let session = saved_files::snapshot_here(&api, &caller, volume.id).await?;
+            Ok(raw_stream::begin(head, session, api.stop.clone()))
         }
         "import" => transfer::import_here(&api, &volume, content.into()).await.map(respond::value),
         "restore" => {

@@ -58,6 +58,8 @@ mod recovery;
 mod reply;
 mod rollout_view;
 mod rollouts;
+pub(crate) mod saved_disk;
+pub(crate) mod saved_files;
 pub(crate) mod schedules;
 pub(crate) mod secrets;
 mod server;

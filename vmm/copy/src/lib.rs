@@ -18,6 +18,7 @@ pub mod operation;
 pub mod pack;
 pub mod place;
 pub mod program;
+pub mod saved;
 pub mod read;
 pub mod tree;
 pub mod unpack;

@@ -21,6 +21,7 @@
 //! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets;
 //!   [`console_mask`]: keeps them out of the log of the console
 //! * [`root_files`]: the files for an image of this VM
+//! * [`saved`]: the files of a snapshot or backup
 //! * [`access`]: the program with which clients use single files and ports
 //! * [`power`] for the shutdown
 //! * [`trial`]: the program in the guests of `blixard doctor --try`
@@ -58,6 +59,7 @@ mod probe;
 mod process;
 mod root;
 mod root_files;
+mod saved;
 mod secrets;
 mod settings;
 mod shortage;
@@ -199,6 +201,13 @@ fn main() -> ExitCode {
 /// Reads or writes files for the host, which has started this program in the guest for that.
 fn copy_files() -> ExitCode {
     let args: Vec<String> = std::env::args_os().map_while(|word| word.into_string().ok()).collect();
+    let step = blixard_copy::saved::Step::from_args(&args);
+    if let Err(error) = step.clone().map_or_else(saved::enter, saved::run) {
+        let _unread = writeln!(io::stderr(), "cannot read the saved disk: {error}");
+        return ExitCode::FAILURE;
+    } else if step.is_some() {
+        return ExitCode::SUCCESS;
+    }
     if let Some(operation) = blixard_copy::operation::Operation::from_args(&args) {
         return access::main(operation);
     }

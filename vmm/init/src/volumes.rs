@@ -20,7 +20,7 @@ use crate::command::PATH_DEFAULT;
 use crate::{console, open_folder};
 
 /// Folder of the volumes on the disk.
-const VOLUMES: &str = "volumes";
+pub const VOLUMES: &str = "volumes";
 /// What is being copied.
 const UNFINISHED: &str = "unfinished-volume";
 /// Longest name of a file in Linux.

@@ -6,3 +6,4 @@ pub mod errors;
 pub mod file;
 pub mod hex;
 pub mod locks;
+pub mod remote_disk;

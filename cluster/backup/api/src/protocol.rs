@@ -59,6 +59,10 @@ pub enum Operation {
         id: String,
         disk: String,
     },
+    Serve {
+        id: String,
+        disk: String,
+    },
     Verify {
         ids: Vec<String>,
     },

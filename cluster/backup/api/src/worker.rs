@@ -116,6 +116,21 @@ impl Worker {
         single(bare(self.call(target, repository, operation, passed(to, disk)?, progress).await?))
     }
 
+    /// Answers requests for parts of a disk on a socket, as [`blixard_util::remote_disk`] describes, until its
+    /// other end is closed.
+    pub async fn serve(
+        &self,
+        target: &Target,
+        repository: &str,
+        id: &str,
+        disk: &str,
+        socket: OwnedFd,
+    ) -> Result<(), Error> {
+        let (operation, progress) =
+            (Operation::Serve { id: id.into(), disk: disk.into() }, Progress::default());
+        self.call::<IgnoredAny>(target, repository, operation, vec![socket], &progress).await.map(drop)
+    }
+
     /// Reads all data of these snapshots. Returns the id and the damage for each damaged disk. If it can lock
     /// the repository, it takes damaged data out of the index, so that the next backup stores it again.
     pub async fn verify(

@@ -74,6 +74,7 @@ fn in_repository(job: &Job, store: &Store, mut files: Vec<OwnedFd>) -> Result<()
             flush(&file, disk)?;
             caller.item(damage(disk.clone(), lost), &[])
         }
+        Operation::Serve { id, disk } => Ok(open()?.serve(id.parse()?, disk, output()?)?),
         Operation::Verify { ids } => {
             let ids = parsed(ids)?;
             let findings = match existing()? {

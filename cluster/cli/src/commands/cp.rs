@@ -18,6 +18,7 @@ use crate::output::progress::Progress;
 use crate::remote::context::Context;
 use crate::remote::exec::open;
 use crate::remote::rescue::while_running;
+use crate::remote::saved::{is_saved, unchangeable, while_shown};
 use crate::remote::transfer::{self, Count};
 use crate::units::show_bytes;
 
@@ -36,6 +37,9 @@ pub struct CopyOptions {
     #[arg(short = 'L', long)]
     pub follow_link: bool,
     /// File or folder: VM:/PATH, a path of this computer, or - for a tar on standard input
+    ///
+    /// NAME@SNAPSHOT:/PATH is in a snapshot of a VM or volume, NAME@ID:/PATH in a backup, and
+    /// NAME@backup:/PATH in the newest backup.
     pub source: OsString,
     /// Where it goes: VM:/PATH, a path of this computer, or - for a tar on standard output
     pub destination: OsString,
@@ -95,16 +99,31 @@ pub async fn cp(context: &Context, options: &CopyOptions) -> Result<u8, CliError
             suggestion: "blixard cp FILE VM:/PATH, or blixard cp VM:/PATH FILE".into(),
         });
     }
-    let copy = async || {
+    if let Side::Vm(name, _) = &destination
+        && is_saved(name)
+    {
+        return Err(unchangeable(name));
+    }
+    vms.retain(|name| !is_saved(name));
+    let copy = async |source: &Side| {
         let progress =
             Progress::start(context.output, &format!("copying to {}", options.destination.to_string_lossy()));
         let count = Count::new(&progress);
-        one(context, options, &source, &destination, &count).await?;
+        one(context, options, source, &destination, &count).await?;
         let size = show_bytes(count.get());
         progress.finish(&format!("copied {size} to {}", options.destination.to_string_lossy()));
         Ok(0)
     };
-    while_running(context, &vms, copy).await
+    match &source {
+        Side::Vm(name, path) if is_saved(name) => {
+            let shown = async |vm: &str| {
+                let source = Side::Vm(vm.into(), path.clone());
+                copy(&source).await
+            };
+            while_running(context, &vms, || while_shown(context, name, path, shown)).await
+        }
+        _ => while_running(context, &vms, || copy(&source)).await,
+    }
 }
 
 async fn one(

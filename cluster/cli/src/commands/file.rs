@@ -9,6 +9,7 @@ use crate::options::vm::parse_vm;
 use crate::output::{Table, results};
 use crate::remote::context::Context;
 use crate::remote::guest;
+use crate::remote::saved::{is_saved, unchangeable, while_shown};
 use crate::units::show_bytes;
 
 /// Options of `file`.
@@ -73,6 +74,8 @@ enum FileCommand {
 #[derive(Debug, Args)]
 struct PlaceArg {
     /// The path may begin with ~, or be relative to the working directory of the workload
+    ///
+    /// `ls`, `stat` and `cat` also take NAME@SNAPSHOT:/PATH and NAME@BACKUP:/PATH, as `cp` does.
     #[arg(value_name = "VM:PATH", value_parser = parse_place)]
     place: (String, String),
 }
@@ -89,24 +92,39 @@ fn parse_place(text: &str) -> Result<(String, String), String> {
 
 /// `file`.
 pub async fn file(context: &Context, options: &FileOptions) -> Result<u8, CliError> {
-    let user = options.user.as_deref();
-    match &options.command {
-        FileCommand::Ls { depth, at } => at.file(context, user).list(*depth).await,
-        FileCommand::Stat(at) => context.output.value(&at.file(context, user).stat().await?),
-        FileCommand::Cat(at) => at.file(context, user).print().await,
-        FileCommand::Write(at) => at.file(context, user).write().await,
-        FileCommand::Mkdir(at) => at.file(context, user).make_folder().await,
-        FileCommand::Mv { at, to } => at.file(context, user).rename(to).await,
-        FileCommand::Rm { recursive, force, at } => at.file(context, user).remove(*recursive, *force).await,
-        FileCommand::Watch { recursive, at } => at.file(context, user).watch(*recursive).await,
-    }?;
-    Ok(0)
+    use FileCommand::{Cat, Ls, Mkdir, Mv, Rm, Stat, Watch, Write};
+    let command = &options.command;
+    let (Ls { at, .. }
+    | Stat(at)
+    | Cat(at)
+    | Write(at)
+    | Mkdir(at)
+    | Mv { at, .. }
+    | Rm { at, .. }
+    | Watch { at, .. }) = command;
+    let (vm, path) = &at.place;
+    if !is_saved(vm) {
+        return run(command, File { context, vm, user: options.user.as_deref(), path }).await;
+    }
+    if !matches!(command, Ls { .. } | Stat(_) | Cat(_)) {
+        return Err(unchangeable(vm));
+    }
+    let shown = async |vm: &str| run(command, File { context, vm, user: None, path }).await;
+    while_shown(context, vm, path.as_ref(), shown).await
 }
 
-impl PlaceArg {
-    fn file<'a>(&'a self, context: &'a Context, user: Option<&'a str>) -> File<'a> {
-        File { context, vm: &self.place.0, user, path: &self.place.1 }
-    }
+async fn run(command: &FileCommand, file: File<'_>) -> Result<u8, CliError> {
+    match command {
+        FileCommand::Ls { depth, .. } => file.list(*depth).await,
+        FileCommand::Stat(_) => file.context.output.value(&file.stat().await?),
+        FileCommand::Cat(_) => file.print().await,
+        FileCommand::Write(_) => file.write().await,
+        FileCommand::Mkdir(_) => file.make_folder().await,
+        FileCommand::Mv { to, .. } => file.rename(to).await,
+        FileCommand::Rm { recursive, force, .. } => file.remove(*recursive, *force).await,
+        FileCommand::Watch { recursive, .. } => file.watch(*recursive).await,
+    }?;
+    Ok(0)
 }
 
 /// A path in a VM, and the user who acts on it.

@@ -24,6 +24,7 @@ pub mod poll;
 pub mod pull;
 pub mod pump;
 pub mod rescue;
+pub mod saved;
 pub mod shares;
 pub mod transfer;
 pub mod volumes;

@@ -1,7 +1,7 @@
 //! Begins, shows and cancels restores of backups. `background/backup_restores/` carries them out.
 //!
 //! * `format`, `describe`: what a backup stores beside its disks; `contents` reads that again
-//! * `search`: the backup that a request means
+//! * `search`: the backup that a request means; `files`: its disks, for reading single files
 //! * `select`, `storages`, `place`: the VMs and volumes of a restore, their storages and their nodes
 //! * `owners`: who looks after a restored VM, and when it ends
 //! * `draft`, `images`, `networks`: its commands, and the rights that they need
@@ -11,6 +11,7 @@ mod begin;
 mod contents;
 pub(crate) mod describe;
 mod draft;
+pub(crate) mod files;
 mod format;
 mod images;
 mod networks;

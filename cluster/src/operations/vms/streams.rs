@@ -48,7 +48,7 @@ pub struct Session {
 }
 
 impl Session {
-    fn new(caller: &Grant, kind: Kind, stream: impl Stream) -> Self {
+    pub(crate) fn new(caller: &Grant, kind: Kind, stream: impl Stream) -> Self {
         Self { kind, stream: Box::new(stream), first: Vec::new(), revoked: Box::pin(caller.clone().over()) }
     }
 }

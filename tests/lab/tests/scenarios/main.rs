@@ -32,6 +32,7 @@ mod process;
 mod release;
 mod rollouts;
 mod sandboxes;
+mod saved_files;
 mod scenario;
 mod secrets;
 mod sharing;
@@ -87,6 +88,7 @@ const ALL: &[&[Scenario]] = &[
     release::ALL,
     rollouts::ALL,
     sandboxes::ALL,
+    saved_files::ALL,
     secrets::ALL,
     sharing::ALL,
     sites::ALL,

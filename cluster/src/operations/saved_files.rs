@@ -1,0 +1,149 @@
+//! Lets a client read single segments of the disks in a snapshot or backup. No host looks into them.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use blixard_agent_api::WantedDisk;
+use blixard_api::backup::{BackupSubject, SubjectKind};
+use blixard_api::endpoint;
+use blixard_api::saved::SavedFiles;
+use blixard_api::{ProjectStr, VolumeId};
+use blixard_policy::Action;
+use blixard_util::remote_disk;
+use blixard_workflow::snapshot::parts_of;
+use tokio::sync::Semaphore;
+
+use super::authz::Grant;
+use super::backup_restores::files;
+use super::backups::worker;
+use super::saved_disk::{Found, Source, over_image};
+use super::vms::streams::Kind;
+use super::{Api, Call, Context, Failure, Operation, Replied, Reply, Session};
+use crate::state::{State, VolumeRecord, VolumeRefusal};
+
+/// Each open disk takes a thread, and that of a backup a process. A VM has up to 14 disks.
+static OPEN: Semaphore = Semaphore::const_new(28);
+
+fn of_snapshot(state: &State, project: &ProjectStr, snapshot: &Arc<VolumeRecord>) -> Result<Found, Failure> {
+    if !snapshot.exists {
+        return Err(VolumeRefusal::Empty(snapshot.name.clone()).into());
+    }
+    let subject = BackupSubject { kind: SubjectKind::Volume, name: snapshot.name.clone() };
+    let original = snapshot.copy_of.as_ref();
+    let below = original.and_then(|it| it.image.as_ref()).or(snapshot.root_image.as_ref());
+    let image = below.map(|it| over_image(state, project, it.blob, &subject)).transpose()?;
+    let first = (snapshot.name.clone(), image, snapshot.created_at_ms);
+    let mut found =
+        Found::new(subject, snapshot.labels.clone(), Source::Snapshot(Arc::clone(snapshot)), first);
+    let parts: Vec<_> = parts_of(&snapshot.labels, snapshot.id).collect();
+    // A snapshot does not record the paths of its volumes. A restore also takes those of today.
+    let vm = original.filter(|it| it.is_vm).and_then(|it| state.vm_named(project, &it.name));
+    if let Some(vm) = vm {
+        found.mount(&vm.attachments, |volume| {
+            let (_, part) = parts.iter().find(|(own, _)| *own == volume)?;
+            state.volume_named(project, part).map(|_| part.clone())
+        });
+    }
+    let names = parts.into_iter().map(|(_, part)| part);
+    found.files.unplaced = names.filter(|part| !found.files.disks.contains(part)).collect();
+    Ok(found)
+}
+
+async fn find(cx: &Context) -> Result<Found, Failure> {
+    let (api, project) = (&cx.api, cx.project.borrowed());
+    let wrong = || Failure::field("name", "bad_format", "must be NAME@SNAPSHOT or NAME@BACKUP");
+    let (name, when) = cx.name.split_once('@').ok_or_else(wrong)?;
+    api.catch_up().await?;
+    let snapshot = {
+        let state = api.consensus.replica().state();
+        let snapshot = state.volume_named(project, &cx.name).filter(|it| it.snapshot);
+        snapshot.map(|it| of_snapshot(&state, project, it)).transpose()?
+    };
+    let found = match snapshot {
+        Some(found) => found,
+        None => files::find(api, project, name, when).await?,
+    };
+    // A policy that keeps the content of volumes in the cluster must also keep that of their copies.
+    cx.caller.need_for(Action::VolumeExport, &found.subject.name, &found.labels)?;
+    Ok(found)
+}
+
+impl Operation for endpoint::GetSavedFiles {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<SavedFiles> {
+        Ok(Reply::new(find(cx).await?.files))
+    }
+}
+
+impl Operation for endpoint::ReadSavedDisk {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Session> {
+        let api = &cx.api;
+        match find(cx).await?.source {
+            Source::Backup { target, repository, disk } => {
+                let serve = async move |stream: UnixStream| {
+                    let served =
+                        worker().serve(&target, &repository, &disk.snapshot, &disk.name, stream.into());
+                    served.await.map_err(|error| error.message)
+                };
+                open(&cx.caller, serve).map(Reply::new)
+            }
+            Source::Snapshot(snapshot) => match snapshot.node.filter(|node| *node != api.consensus.node()) {
+                None => snapshot_here(api, &cx.caller, snapshot.id).await.map(Reply::new),
+                Some(node) => {
+                    let path = format!("/v1/projects/{}/volumes/{}:read", cx.project, snapshot.id);
+                    let forwarded = api.forward_upgrade(node, path).await?;
+                    Ok(forwarded.map(|stream| Session::new(&cx.caller, Kind::Exec, stream)))
+                }
+            },
+        }
+    }
+}
+
+/// Opens a snapshot of this node. Nothing writes to one, so it need not be copied.
+pub(crate) async fn snapshot_here(api: &Api, caller: &Grant, id: VolumeId) -> Result<Session, Failure> {
+    let wanted = [WantedDisk { id: id.untyped(), since: None, in_place: true }];
+    let disk = api.ask_agent(move |agent| agent.capture(&wanted)).await?.disks.pop();
+    let mut disk = File::from(disk.ok_or_else(|| Failure::internal("the agent has passed no disk"))?.file);
+    open(caller, async move |stream| {
+        let served = tokio::task::spawn_blocking(move || {
+            // This also tells the size of a block device.
+            let bytes = disk.seek(SeekFrom::End(0))?;
+            remote_disk::serve(stream, bytes, |extent, buffer| disk.read_exact_at(buffer, extent.start))
+        });
+        let served = served.await.unwrap_or_else(|error| Err(error.into()));
+        served.map_err(|error| format!("cannot read the snapshot ({error})"))
+    })
+}
+
+/// Lets `serve` answer the client until that leaves, and passes its failure on.
+fn open<F: Future<Output = Result<(), String>> + Send + 'static>(
+    caller: &Grant,
+    serve: impl FnOnce(UnixStream) -> F,
+) -> Result<Session, Failure> {
+    let place = OPEN.try_acquire().map_err(|_| {
+        Failure::unavailable("the node already reads as many saved disks as it can")
+            .suggest("try again when another copy has ended")
+    })?;
+    let sockets = || {
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        io::Result::Ok((tokio::net::UnixStream::from_std(ours)?, theirs.try_clone()?, theirs))
+    };
+    let (ours, last, theirs) =
+        sockets().map_err(|error| Failure::internal(format!("cannot create a socket: {error}")))?;
+    let served = serve(theirs);
+    tokio::spawn(async move {
+        if let Err(reason) = served.await {
+            // A client that does not read must not hold a thread of the runtime.
+            last.set_nonblocking(true).and_then(|()| remote_disk::fail(last, &reason)).ok();
+        }
+        drop(place);
+    });
+    Ok(Session::new(caller, Kind::Exec, ours))
+}
