@@ -256,6 +256,10 @@ actions! {
     BackupTargetDelete = "backup-target:delete", Administer, Cluster;
     StoragePut = "storage:put", Administer, Cluster;
     StorageDelete = "storage:delete", Administer, Cluster;
+    NotifierList = "notifier:list", Administer, Cluster;
+    NotifierPut = "notifier:put", Administer, Cluster;
+    NotifierTest = "notifier:test", Administer, Cluster;
+    NotifierDelete = "notifier:delete", Administer, Cluster;
     TokenList = "token:list", Administer, Cluster;
     TokenCreate = "token:create", Administer, Cluster;
     TokenDelete = "token:delete", Administer, Cluster;

@@ -79,6 +79,8 @@ pub enum OnExisting {
     Keep,
     /// The restored one takes its place, and its data becomes a kept disk. VMs must be stopped.
     Replace,
+    /// Like `replace` for one that is lost with a node which an operator has declared down. Others stay.
+    ReplaceLost,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),

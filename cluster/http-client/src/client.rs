@@ -153,6 +153,12 @@ impl Client {
     }
 
     async fn connect(&self, url: &Url, reach: Option<Reach>) -> Result<(TcpStream, SocketAddr), Error> {
+        let time = self.options.address_time.unwrap_or(Duration::MAX);
+        dial(&self.addresses(url, reach).await?, time).await.map_err(Error::Connect)
+    }
+
+    /// The addresses of a server that are within `reach`. Callers with another protocol connect to these.
+    pub async fn addresses(&self, url: &Url, reach: Option<Reach>) -> Result<Vec<SocketAddr>, Error> {
         let (mut allowed, mut refusal) = (Vec::new(), None);
         for address in lookup_host((url.host.as_str(), url.port)).await.map_err(Error::Resolve)? {
             match reach.map_or(Ok(()), |reach| self.check(url, address, reach)) {
@@ -160,10 +166,9 @@ impl Client {
                 Err(error) => refusal = refusal.or(Some(error)),
             }
         }
-        let time = self.options.address_time.unwrap_or(Duration::MAX);
         match refusal {
             Some(refusal) if allowed.is_empty() => Err(refusal),
-            _ => dial(&allowed, time).await.map_err(Error::Connect),
+            _ => Ok(allowed),
         }
     }
 

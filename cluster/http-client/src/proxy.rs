@@ -30,6 +30,18 @@ pub struct Proxies {
 }
 
 impl Proxies {
+    /// The proxies in the environment. It leaves out variables that are wrong, which the node logs.
+    pub fn of_environment() -> Self {
+        let variable = |name: &str| {
+            let mut values = [name, &name.to_ascii_lowercase()].map(std::env::var).into_iter().flatten();
+            values.find(|value| !value.is_empty()).unwrap_or_default()
+        };
+        let proxy = |name| Some(variable(name)).filter(|url| is_proxy(url)).unwrap_or_default();
+        let direct =
+            variable("NO_PROXY").split([',', ' ']).filter(|it| !it.is_empty()).map(Into::into).collect();
+        Self { http: proxy("HTTP_PROXY"), https: proxy("HTTPS_PROXY"), direct }
+    }
+
     /// Returns the proxy for requests to `url`. Servers on this host never have one.
     pub fn find(&self, url: &Url) -> Option<Proxy> {
         let is_own =

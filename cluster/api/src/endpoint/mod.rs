@@ -69,9 +69,11 @@ mod images;
 mod jobs;
 mod kept_disks;
 mod kernels;
+mod lost_nodes;
 mod moves;
 mod networks;
 mod nodes;
+mod notifiers;
 mod policies;
 mod probes;
 mod projects;
@@ -106,9 +108,11 @@ pub use self::images::*;
 pub use self::jobs::*;
 pub use self::kept_disks::*;
 pub use self::kernels::*;
+pub use self::lost_nodes::*;
 pub use self::moves::*;
 pub use self::networks::*;
 pub use self::nodes::*;
+pub use self::notifiers::*;
 pub use self::policies::*;
 pub use self::probes::*;
 pub use self::projects::*;
@@ -143,7 +147,7 @@ pub type Guarded = list!(
     kernels::List,
     secrets::List,
     projects::List,
-    nodes::List,
+    list!(nodes::List, lost_nodes::List, notifiers::List),
     cluster::List,
     tokens::List,
     policies::List,

@@ -3,11 +3,11 @@
 use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{env, fs, io};
+use std::{fs, io};
 
 use blixard_backup::{Bucket, Error, Patience, Store};
 use blixard_backup_api::{ErrorKind, Place, Target, protocol};
-use blixard_http_client::proxy::{Proxies, is_proxy};
+use blixard_http_client::proxy::Proxies;
 use blixard_http_client::trust::{Trust, TrustError};
 use blixard_http_client::{Client, Options, Url};
 
@@ -56,7 +56,7 @@ fn open_place(place: &Place, if_missing: ErrorKind) -> Result<Root, Failure> {
             let bucket = Bucket { endpoint, name, region, access_key, secret_key };
             let client = Client::new(Options {
                 trust: Some(trust(ca_pem)?),
-                proxies: proxies(),
+                proxies: Proxies::of_environment(),
                 address_time: Some(ADDRESS_TIME),
                 ..Options::default()
             });
@@ -108,15 +108,4 @@ fn trust(ca_pem: Option<String>) -> Result<Trust, Failure> {
     Trust::like_docker(path.as_slice()).map_err(|error| match error {
         TrustError::File(_, cause) | TrustError::Tls(cause) => refused(&cause),
     })
-}
-
-/// The proxies in the environment of the node, which logs the variables that are wrong.
-fn proxies() -> Proxies {
-    let variable = |name: &str| {
-        let mut values = [name, &name.to_ascii_lowercase()].map(env::var).into_iter().flatten();
-        values.find(|value| !value.is_empty()).unwrap_or_default()
-    };
-    let proxy = |name| Some(variable(name)).filter(|url| is_proxy(url)).unwrap_or_default();
-    let direct = variable("NO_PROXY").split([',', ' ']).filter(|it| !it.is_empty()).map(Into::into).collect();
-    Proxies { http: proxy("HTTP_PROXY"), https: proxy("HTTPS_PROXY"), direct }
 }
