@@ -81,11 +81,12 @@ impl Vm {
             return Err("the disk is read-only, or the range has the guest's files");
         }
         let seed = seed.bytes().fold(1, |hash, byte| mix(hash ^ u64::from(byte)));
-        let (file, mut bytes) = (self.file(&disk.backing), vec![0; 1 << 20]);
+        let mut bytes = vec![0; 1 << 20];
         for offset in offsets {
             for (at, word) in (offset..).zip(bytes.as_chunks_mut().0) {
                 *word = mix(seed.wrapping_add(at)).to_le_bytes();
             }
+            drop(self.admit());
             // The VM cannot be paused during a write.
             let _running = loop {
                 if let Some(state) = Some(self.control.lock().unwrap()).filter(|state| !state.is_paused) {
@@ -93,10 +94,7 @@ impl Vm {
                 }
                 thread::sleep(Duration::from_millis(1));
             };
-            let mut disks = self.written.lock().unwrap();
-            let written = file.write_all_at(&bytes, offset);
-            disks.entry(disk.id.clone()).or_default().add(offset, MIB);
-            written.map_err(|_| "cannot write to the disk")?;
+            self.write(disk, &bytes, offset).map_err(|_| "cannot write to the disk")?;
         }
         Ok(())
     }
@@ -109,6 +107,7 @@ impl Vm {
         let place = |count: u64| 8 * MIB + count % 4096 * 4096;
         loop {
             thread::sleep(Duration::from_micros(500));
+            drop(self.admit());
             let state = self.control.lock().unwrap();
             if state.is_paused {
                 continue;
@@ -120,8 +119,7 @@ impl Vm {
                 self.put("/lost", &count.to_string()).unwrap();
             }
             self.put("/count", &(count + 1).to_string()).unwrap();
-            file.write_all_at(&(count + 1).to_le_bytes(), place(count + 1)).unwrap();
-            self.written.lock().unwrap().entry(disk.id.clone()).or_default().add(place(count + 1), 8);
+            self.write(disk, &(count + 1).to_le_bytes(), place(count + 1)).unwrap();
         }
     }
 

@@ -23,8 +23,21 @@ pub struct State {
     subscribers: Vec<OwnedFd>,
 }
 
-pub fn serve(vm: &Vm, connection: &OwnedFd) {
-    while let Some((request, passed)) = receive(connection) {
+impl Vm {
+    pub(super) fn send_status(&self) {
+        let state = self.control.lock().unwrap();
+        for subscriber in &state.subscribers {
+            send(subscriber, &FromVmm::Event(Event::Changed(status(self, &state))));
+        }
+    }
+}
+
+pub fn serve(vm: &'static Vm, connection: &OwnedFd) {
+    while let Some((request, mut passed)) = receive(connection) {
+        if vm.ask_standby(&request, &mut passed) {
+            send(connection, &FromVmm::Reply(Reply::Done));
+            continue;
+        }
         let mut state = vm.control.lock().unwrap();
         let before = (state.is_paused, state.migration);
         let reply = match request {
@@ -55,7 +68,6 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
             Request::Snapshot(_) => snapshot(vm, &passed[1]),
             Request::Cpu => Reply::Cpu(vm.config.cpu.clone().unwrap_or_else(|| super::processor(true))),
             Request::Stats => Reply::Stats(Default::default()),
-            Request::ResizeDisk { .. } => Reply::Done,
             _ => Reply::Refused { reason: "the stand-in cannot do this".into() },
         };
         send(connection, &FromVmm::Reply(reply));
@@ -68,13 +80,7 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
 fn snapshot(vm: &Vm, memory: &File) -> Reply {
     memory.set_len(u64::from(vm.config.memory_mib) << 20).unwrap();
     files::store(memory, &vm.cache.lock().unwrap());
-    Reply::Snapshot(SnapshotMade {
-        id: String::new(),
-        parent: None,
-        memory_bytes: 4096,
-        state_bytes: 0,
-        pause_us: None,
-    })
+    Reply::Snapshot(SnapshotMade { id: String::new(), memory_bytes: 4096, state_bytes: 0, pause_us: None })
 }
 
 fn status(vm: &Vm, state: &State) -> Status {
@@ -94,7 +100,7 @@ fn status(vm: &Vm, state: &State) -> Status {
         migration: state.migration,
         can_migrate: vm.workload() != ["pinned"],
         has_secrets: false,
-        standby: None,
+        standby: vm.standby.lock().unwrap().tracking(),
     }
 }
 

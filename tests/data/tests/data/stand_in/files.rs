@@ -22,10 +22,14 @@ pub fn load(file: &File) -> Words {
     if bytes[0] == 0 { Words::new() } else { serde_json::from_slice(&bytes).unwrap() }
 }
 
-pub fn store(file: &File, words: &Words) {
+fn text_of(words: &Words) -> String {
     let text = format!("{:ROOM$}", serde_json::to_string(words).unwrap());
     assert_eq!(text.len(), ROOM, "too many words");
-    file.write_all_at(text.as_bytes(), 0).unwrap();
+    text
+}
+
+pub fn store(file: &File, words: &Words) {
+    file.write_all_at(text_of(words).as_bytes(), 0).unwrap();
 }
 
 /// The name that a path below `folder` has on the disk of a mount.
@@ -77,9 +81,7 @@ impl Vm {
     }
 
     fn store_on(&self, disk: &DiskConfig, words: &Words) {
-        let mut disks = self.written.lock().unwrap();
-        store(&self.file(&disk.backing), words);
-        disks.entry(disk.id.clone()).or_default().add(0, ROOM as u64);
+        self.write(disk, text_of(words).as_bytes(), 0).unwrap();
     }
 
     fn version(&self) -> Option<String> {

@@ -6,6 +6,7 @@ mod exec;
 mod files;
 mod migration;
 mod processor;
+mod standby;
 
 use std::fs::File;
 use std::io::{BufReader, Write};
@@ -31,11 +32,14 @@ struct Vm {
     /// Locked during each write to a disk.
     written: Mutex<blocks::Disks>,
     control: Mutex<control::State>,
+    standby: Mutex<standby::Standby>,
 }
 
 pub fn run(config: RawFd) -> ! {
     let config = serde_json::from_reader(BufReader::new(File::from(own(config)))).unwrap();
-    let vm = &Vm { config, cache: Mutex::default(), written: Mutex::default(), control: Mutex::default() };
+    let (cache, written, control, standby) = Default::default();
+    let vm: &Vm = Box::leak(Box::new(Vm { config, cache, written, control, standby }));
+    vm.track(vm.config.standby);
     if let Some(restore) = &vm.config.restore {
         *vm.cache.lock().unwrap() = files::load(&vm.file(&restore.snapshot.memory));
     }
@@ -117,6 +121,7 @@ impl Vm {
     fn end(&self, reason: ExitReason, workload: Option<WorkloadExit>) -> ! {
         // Only one thread may write the record.
         let _cache = self.cache.lock().unwrap();
+        let standby = self.finish_standby();
         let mut disks = self.written.lock().unwrap();
         let record = ExitRecord {
             vm: self.config.vm,
@@ -126,7 +131,7 @@ impl Vm {
             events: vec![],
             unassigned: false,
             out_of_memory: false,
-            standby: None,
+            standby,
             changes: self.last_changes(&mut disks),
         };
         self.file(self.config.exit_record.as_ref().unwrap())
