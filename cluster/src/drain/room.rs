@@ -69,6 +69,11 @@ impl<'a> Load<'a> {
 
     /// Whether a node can take it. It must be on no node of the view, or it would keep itself away.
     pub fn fits(&self, view: &View, node: NodeId) -> bool {
+        let mut view = std::borrow::Cow::Borrowed(view);
+        if let Some(standby) = self.state.standby_of_group(&self.group).filter(|it| it.node == Some(node)) {
+            self.state.lend_standby_room(view.to_mut(), standby);
+        }
+        let view = view.as_ref();
         let has_room = view.node(node).is_some_and(|it| {
             let is_open = it.info.takes() && it.info.room.is_some();
             is_open
@@ -94,6 +99,10 @@ impl<'a> Load<'a> {
 
     /// The best node that can take it, apart from these. It must be on no node of the view.
     pub fn best(&self, view: &View, avoid: &[NodeId]) -> Option<NodeId> {
+        let standby = self.state.standby_of_group(&self.group).and_then(|standby| standby.node);
+        if let Some(node) = standby.filter(|node| !avoid.contains(node) && self.fits(view, *node)) {
+            return Some(node);
+        }
         if let Some(vm) = self.vms.first() {
             // The scheduler's search is much faster than a look at each node, and usually right.
             let favourite = find_free(view, &self.request(vm, avoid))?;

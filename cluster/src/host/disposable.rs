@@ -38,7 +38,7 @@ impl Disposable {
 /// The disposable VM that has left this disk with its placement, or is about to.
 fn former_owner<'a>(state: &'a State, disk: &KeptDisk) -> Option<&'a Arc<VmRecord>> {
     // Named volumes have epoch 0. A VM with the id of one, or of another project, is not the disk's owner.
-    let is_own = disk.epoch != Epoch(0) && !disk.vm_removed && !disk.went_back;
+    let is_own = disk.epoch != Epoch(0) && !disk.vm_removed && !disk.went_back && !disk.diverged;
     let vm = state.vm(disk.vm).filter(|vm| is_own && vm.project == disk.project)?;
     let has_left = vm.epoch > disk.epoch.0 || (vm.epoch == disk.epoch.0 && vm.unlisted_since > 0);
     // A move takes the disk along, and its source may have the only copy.

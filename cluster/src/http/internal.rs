@@ -94,6 +94,7 @@ fn for_nodes() -> Router<Shared> {
         .route("/v1/subnets", get(async || json(StatusCode::OK, &subnet::foreign())))
         .route("/v1/host-facts", get(host_facts))
         .route(usage::PACES_PATH, get(paces))
+        .route(crate::operations::standbys::AGES_PATH, get(standby_ages))
         .route("/v1/routing/{revision}", get(routed))
         .route("/v1/starts/{vm}/{start}", post(traced_start))
         .route("/v1/held-keys/{digest}", get(held_key))
@@ -287,6 +288,10 @@ async fn usage_history(State(api): State<Shared>, uri: Uri) -> Result<Response, 
     let vm = Parameters::of(&uri, &["vm"])?.value("vm", "the id of a VM")?;
     let history = api.local.history().view(vm);
     Ok(json(StatusCode::OK, &history))
+}
+
+async fn standby_ages(State(api): State<Shared>) -> Response {
+    json(StatusCode::OK, &api.standbys.all())
 }
 
 async fn paces(State(api): State<Shared>) -> Response {

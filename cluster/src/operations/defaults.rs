@@ -63,6 +63,7 @@ async fn set(cx: &Context, project: Option<&ProjectStr>, body: Input<Sizes>) -> 
     validate::sizes(sizes, &mut |field, code, text| parsed.details.push(detail(field, code, text)));
     let command =
         Command::SetDefaults { project: project.map(ProjectStr::to_owned), sizes: parsed.complete()? };
+    cx.api.check_standby_ms("standby_ms", sizes.standby_ms)?;
     let (key, command) = (cx.key(body.bytes())?, cx.guarded(resource.clone(), command)?);
     let (revision, _) = cx.api.propose(key, command).await?;
     let state = cx.api.consensus.replica().state();

@@ -361,6 +361,7 @@ impl From<Refusal> for Failure {
             Refusal::Recovery(refusal) => refusal.into(),
             Refusal::Storage(refusal) => refusal.into(),
             Refusal::Move(refusal) => refusal.into(),
+            Refusal::Standby(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),
         }
     }

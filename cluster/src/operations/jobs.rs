@@ -348,6 +348,10 @@ impl Api {
             details.extend(failure.body.details);
             None
         });
+        if spec.standby_ms.is_some_and(|ms| ms > 0) {
+            let text = "is not possible for a job, whose attempts run once; give its volumes a standby";
+            details.push(super::error::detail("spec.standby_ms", "bad_format", text));
+        }
         let mut vm = CreateVm {
             id: id.untyped(),
             name: Some(name.clone()),

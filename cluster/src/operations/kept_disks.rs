@@ -175,6 +175,7 @@ async fn adopt_kept(
         shared: volume.shared,
         replace: false,
         storage: None,
+        standby_ms: None,
     };
     if new.name.is_empty() {
         return Err(Failure::field("name", "required", "the node does not know the former name"));
@@ -315,6 +316,9 @@ fn reason(state: &ClusterState, here: NodeId, kept: &KeptDisk) -> String {
     if kept.is_stray() {
         return "its host has no record of it".into();
     }
+    if kept.diverged {
+        return "its standby copy has taken over; it may have later writes".into();
+    }
     if was_named(kept) {
         return "the cluster does not know this volume any more".into();
     }
@@ -362,6 +366,7 @@ impl Api {
             named: was_named(kept),
             stays: true,
             shared: kept.shared,
+            diverged: kept.diverged,
         };
         seen.report.kept.iter().map(view).collect()
     }

@@ -14,7 +14,7 @@ use crate::state::{Command, Resource, State as ClusterState};
 
 pub(super) fn view(state: &ClusterState, project: &ProjectStr) -> QuotaView {
     let (quota, mut used, kept_mib) = (state.quota(project), state.usage(project), state.kept_mib(project));
-    used.disk_mib = used.disk_mib.saturating_add(kept_mib);
+    used.disk_mib = used.disk_mib.saturating_add(kept_mib).saturating_add(state.standby_mib(project));
     QuotaView {
         project: project.to_owned(),
         quota,

@@ -307,6 +307,7 @@ pub fn without_secrets(view: VmView) -> VmView {
         running: None,
         reason: None,
         migration: None,
+        standby: None,
         ..view
     }
 }

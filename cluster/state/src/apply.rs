@@ -111,6 +111,7 @@ impl State {
             self.follow_for_uploads(&proposal.command);
             self.follow_moves();
         }
+        self.follow_standbys();
         if let (Some(resource), Ok(_)) = (configured, &outcome) {
             self.note_version(resource);
         }

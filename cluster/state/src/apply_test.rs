@@ -392,7 +392,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
                     import: snapshot && original.is_none(),
                     kept: false,
                     grows: false,
-                    replace: false, shared: false, storage: None }))
+                    replace: false, shared: false, storage: None, standby_ms: None }))
             }
         ),
         1 => (number(), 900u64..1200).prop_map(|(n, size_mib)| {

@@ -84,6 +84,7 @@ impl State {
             Command::StateBackup(command) => self.run_state_backup(command, now_ms),
             Command::Storage(command) => self.run_storage(command),
             Command::Move(command) => self.run_move(command),
+            Command::Standby(command) => self.run_standby(command),
             Command::SetInactive { id, inactive } => self.set_inactive(*id, *inactive),
             Command::RenewVm { id, renewal, if_generation } => self.renew_vm(*id, *renewal, *if_generation),
             Command::If { resource, expected, command } => {

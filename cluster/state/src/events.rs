@@ -168,6 +168,10 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         }
         return found;
     };
+    if let Some(failover) = vm.failover().filter(|_| vm.epoch != before.epoch) {
+        let (from, at) = (name_of(state, failover.from), blixard_api::moment::show(failover.copy_at_ms));
+        return vec![("failed-over", format!("{from} is down; it has its disks as they were at {at}"))];
+    }
     // The move has its own events. Its failure may follow from a command about another VM.
     if before.is_stopped_for_move() && vm.node == before.node && vm.start > before.start {
         return vec![("restarted", "on its node, because its move has failed".into())];

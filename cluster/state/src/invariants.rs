@@ -73,6 +73,10 @@ pub const INVARIANTS: &[Invariant] = &[
         name: "a VM that is stopped for a move has that move",
         holds: moves::invariants::own_their_stopped_vms,
     },
+    Invariant {
+        name: "each group that wants a standby has one, which is behind unless it is usable",
+        holds: crate::standby::follow::are_derived,
+    },
     Invariant { name: "numbers of records are bounded", holds: numbers_are_bounded },
 ];
 
@@ -178,7 +182,7 @@ fn view_is_the_records(state: &State) -> bool {
     let awaited = state.vms.values().filter_map(|vm| scheduling::awaited(vm));
     let placed = placed.chain(awaited.filter(|(node, _)| state.nodes.contains_key(node)));
     let mut count = 0;
-    for (node, placed) in placed.chain(moves::invariants::reservations(state)) {
+    for (node, placed) in placed.chain(moves::invariants::reservations(state)).chain(state.standby_reservations()) {
         count += 1;
         if state.view.node(node).and_then(|n| n.vms.get(&placed.id)).is_none_or(|known| **known != placed) {
             return false;

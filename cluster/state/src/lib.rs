@@ -43,6 +43,7 @@ pub mod secret;
 pub mod selection;
 pub mod service;
 mod share;
+pub mod standby;
 pub mod state_backup;
 pub mod storage;
 mod table;
@@ -174,6 +175,8 @@ table::define_state! {
         Move(MoveId) = "move" in moves: moves::MoveRecord,
         /// A converted record by its stored key, until it replaces the present one.
         Handed(String) = "handed" in handed: upgrade::handover::HandedRecord,
+        /// A standby copy.
+        Standby(standby::StandbyId) = "standby" in standbys: standby::StandbyRecord as standby::store::Standbys,
     }
     compared {
         /// Index of the newest applied log entry.
@@ -197,6 +200,7 @@ table::define_state! {
         /// The scheduler's view of the nodes and their free room.
         view: scheduler::View,
         removed: vm::store::Removed,
+        standby_due: standby::follow::Due,
         audit_lines: access::audit::NewLines,
         /// The time of the command that is being applied, in milliseconds of Unix time.
         now_ms: u64,

@@ -323,6 +323,9 @@ pub enum Refusal {
     /// A move, a pause or a suspension is not possible.
     #[error("{0}")]
     Move(crate::moves::MoveRefusal),
+    /// A refusal about a standby copy.
+    #[error("{0}")]
+    Standby(crate::standby::StandbyRefusal),
     /// This must wait for the recovery of the cluster.
     #[error("{0}")]
     #[serde(rename = "Restore")]

@@ -56,6 +56,8 @@ pub(crate) fn is_ordinary(state: &State, vm: &VmRecord) -> bool {
         && (vm.start > 0 || vm.fork.is_none())
         && !state.is_incomplete(vm.id)
         && !state.is_in_memo(vm)
+        && state.standby_of(vm.id).is_none()
+        && vm.failover().is_none()
 }
 
 /// The plan of a node that has `all` VMs, with these plans of VMs. Of the [ordinary](is_ordinary) VMs with
@@ -121,6 +123,7 @@ pub(crate) fn plan_with(
         cpu: state.cpu_baseline(node),
         kernels: state.kernels().map(|kernel| (kernel.name.clone(), kernel_plan(kernel))).collect(),
     };
+    crate::standby::plan::add(state, node, &listed().collect::<Vec<_>>(), &mut plan);
     moves::plan::add(state, node, &mut plan);
     Some(plan)
 }

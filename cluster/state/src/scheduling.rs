@@ -249,6 +249,9 @@ impl State {
         for (node, placed) in self.volumes.values().filter_map(|volume| placed_volume(volume)) {
             self.view.put(node, placed);
         }
+        for (node, placed) in self.standby_reservations() {
+            self.view.put(node, placed);
+        }
         self.reserve_for_moves();
     }
 }

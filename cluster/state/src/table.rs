@@ -49,6 +49,7 @@ impl KeyPart for MoveId {}
 impl KeyPart for VolumeId {}
 impl KeyPart for JobId {}
 impl KeyPart for BackupId {}
+impl KeyPart for blixard_api::StandbyId {}
 
 impl StoredKey for () {
     fn write(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -44,6 +44,7 @@ impl Operation for endpoint::CreateVm {
             }
             checked => checked?,
         };
+        api.check_standby_of_vm(None, &wanted.spec, body.bytes())?;
         let wanted = {
             let state = api.consensus.replica().state();
             node_loss::of_new(&state, project, body.bytes(), &mut wanted);

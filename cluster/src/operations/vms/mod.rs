@@ -77,7 +77,9 @@ impl Operation for endpoint::ListVms {
             });
             items::page(views, *limit, state.revision(), |vm: &VmView| &vm.name)
         };
-        items::list(cx, listing, Resource::Vms, next).await
+        let mut reply = items::list(cx, listing, Resource::Vms, next).await?;
+        api.add_ages(reply.value.items.iter_mut().map(|vm| (vm.id, &mut vm.standby)).collect()).await;
+        Ok(reply)
     }
 }
 
@@ -106,11 +108,15 @@ impl Operation for endpoint::GetVm {
                 removed = last.filter(|vm| states.contains(&Condition::In(vm.observed.phase)));
             }
         }
-        let host = api.local.host();
-        let state = api.consensus.replica().state();
-        let vm = state.vm(id).or(removed.as_ref()).ok_or_else(|| lookup::no_vm(&cx.name))?;
-        let shown = VmView { image_differs: view::image_differs(&state, vm), ..view(api, &state, &host, vm) };
-        Ok(Reply::at(state.revision(), shown).tagged(Some(vm.generation)))
+        let mut reply = {
+            let host = api.local.host();
+            let state = api.consensus.replica().state();
+            let vm = state.vm(id).or(removed.as_ref()).ok_or_else(|| lookup::no_vm(&cx.name))?;
+            let shown = VmView { image_differs: view::image_differs(&state, vm), ..view(api, &state, &host, vm) };
+            Reply::at(state.revision(), shown).tagged(Some(vm.generation))
+        };
+        api.add_ages(vec![(id, &mut reply.value.standby)]).await;
+        Ok(reply)
     }
 }
 
@@ -126,6 +132,9 @@ impl Operation for endpoint::StartVm {
             return api.vm_answer(revision, kept);
         }
         let if_generation = cx.if_generation()?;
+        if wanted.from_standby {
+            super::standbys::promote(cx).await?;
+        }
         let mut start_before = None;
         let command = |vm: &Arc<VmRecord>| {
             start_before = Some(vm.start);

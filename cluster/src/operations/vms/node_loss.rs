@@ -12,16 +12,17 @@ const FIELD: &str = "/spec/placement/on_node_loss";
 
 /// For a new VM, whose request has this `body`.
 pub(super) fn of_new(state: &State, project: &ProjectStr, body: &[u8], vm: &mut CreateVm) {
-    if serde_json::from_slice::<Value>(body)
-        .is_ok_and(|body| body.pointer(FIELD).is_some_and(|it| !it.is_null()))
-    {
-        return;
+    let body = serde_json::from_slice::<Value>(body).unwrap_or_default();
+    if body.pointer(FIELD).is_none_or(Value::is_null) {
+        vm.spec.placement.on_node_loss = match state.vm(vm.id) {
+            // The image may have changed before a request is repeated.
+            Some(known) => known.spec.placement.on_node_loss,
+            None => state.default_node_loss(project, &vm.spec.image, &vm.spec, &vm.attachments),
+        };
     }
-    vm.spec.placement.on_node_loss = match state.vm(vm.id) {
-        // The image may have changed before a request is repeated.
-        Some(known) => known.spec.placement.on_node_loss,
-        None => state.default_node_loss(project, &vm.spec.image, &vm.spec, &vm.attachments),
-    };
+    if vm.spec.placement.on_node_loss == OnNodeLoss::Wait {
+        crate::operations::standbys::fill_vm(state, project, vm);
+    }
 }
 
 /// For a VM that a merge patch turns into `wanted`. One that had nothing to lose may get something.

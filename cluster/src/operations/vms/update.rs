@@ -66,6 +66,7 @@ impl Operation for endpoint::UpdateVm {
                 }
                 Err(failure) => return Err(failure),
             };
+            api.check_standby_of_vm(Some(&vm.spec), &update.spec, body.bytes())?;
             let update = admit(caller, &api.consensus.replica().state(), update, &*vm)?;
             let generation = Some(if_generation.unwrap_or(vm.generation));
             if dry_run {

@@ -50,7 +50,7 @@ pub fn spec(state: &State, project: &ProjectStr, spec: &VmSpec, without: &[Strin
         }
     };
     let (vcpus, memory_mib, disk_mib) = (Some(spec.vcpus), Some(spec.memory_mib), Some(spec.disk_mib));
-    sizes(Sizes { vcpus, memory_mib, disk_mib }, &mut wrong);
+    sizes(Sizes { vcpus, memory_mib, disk_mib, standby_ms: spec.standby_ms }, &mut wrong);
     sizes(spec.default_sizes, &mut |field, code, text| wrong(&format!("default_sizes.{field}"), code, text));
     let image = state.image_in(project, &spec.image);
     if image.is_none() {
@@ -142,6 +142,9 @@ pub(in crate::operations) fn sizes(sizes: Sizes, wrong: &mut impl FnMut(&str, &s
     if let Some(asked) = sizes.memory_mib.filter(|mib| !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(mib)) {
         let text = format!("{asked} MiB asked for, {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX} are allowed");
         wrong("memory_mib", "out_of_range", text);
+    }
+    if let Some(Err(form)) = sizes.standby_ms.map(blixard_api::standby::check_bound) {
+        wrong("standby_ms", "out_of_range", form);
     }
     disk_size(sizes.disk_mib, "disk_mib", wrong);
 }

@@ -68,6 +68,7 @@ fn view_with(api: &Api, state: &State, host: &Host, vm: &VmRecord, unknown: Opti
         kernel_parameters: vm.config().kernel_parameters(),
         forked_from: vm.fork.map(|fork| fork.of).filter(|of| *of != vm.id),
         moving: moving(state, vm.id),
+        standby: crate::operations::standbys::view_of(state, vm.id),
         volumes_on_storages: vm.stored.has_all,
         disk_is_volume: vm.has_own_volume,
         saved_volumes: vm

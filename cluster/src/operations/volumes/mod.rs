@@ -143,7 +143,10 @@ impl Operation for endpoint::ListVolumes {
 
     async fn run(cx: &Call<Self>, Labelled(listing): Labelled, (): ()) -> Replied<Page<NamedVolume>> {
         let next = |listing: &Listing| page(&cx.api.consensus.replica().state(), &cx.project, listing);
-        items::list(cx, listing, Resource::Volumes, next).await
+        let mut reply = items::list(cx, listing, Resource::Volumes, next).await?;
+        let views = reply.value.items.iter_mut().map(|volume| (volume.id.untyped(), &mut volume.standby));
+        cx.api.add_ages(views.collect()).await;
+        Ok(reply)
     }
 }
 
@@ -163,8 +166,11 @@ impl Operation for endpoint::GetVolume {
         ReadVolume { wait, freshness }: ReadVolume,
         (): (),
     ) -> Replied<NamedVolume> {
-        let found = items::read(cx, freshness, find_view).await?;
-        let Some(time) = wait else { return Ok(found) };
+        let mut found = items::read(cx, freshness, find_view).await?;
+        let Some(time) = wait else {
+            cx.api.add_ages(vec![(found.value.id.untyped(), &mut found.value.standby)]).await;
+            return Ok(found);
+        };
         cx.api.wait_until(time, |state| missing(&find_view(state, &cx.project, &cx.name).ok()?.0)).await?;
         let state = cx.api.consensus.replica().state();
         let (volume, version) = find_view(&state, &cx.project, &cx.name)?;
@@ -241,6 +247,8 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
         size_mib: volume.size_mib,
         storage: volume.storage.clone(),
         moving: storages::storage_move::moving(state, volume.id.untyped()),
+        standby_ms: volume.standby.map(|bound| bound.ms),
+        standby: super::standbys::view_of(state, volume.id.untyped()),
         grows: volume.grows && !volume.snapshot,
         node: volume.node.and_then(|node| state.node(node)).map(|node| node.name.clone()),
         generation: volume.generation,
@@ -324,7 +332,10 @@ impl Api {
             grows: wanted.grows,
             replace: wanted.replace,
             storage: wanted.storage,
+            standby_ms: wanted.standby_ms,
         };
+        self.check_standby_ms("standby_ms", new.standby_ms)?;
+        super::standbys::fill_volume(&self.consensus.replica().state(), &mut new);
         if new.import && new.node.is_none() {
             // The storage or the default may just have been set through another node.
             self.catch_up().await?;

@@ -48,6 +48,7 @@ pub(super) async fn restore(
         grows: false,
         replace: true,
         storage: None,
+        standby_ms: None,
     };
     let (own, command) = (Arc::clone(api), Command::Volume(VolumeCommand::Create(Box::new(new))));
     let replace = async move { own.propose_volume(None, command).await.map(drop) };

@@ -59,6 +59,7 @@ pub(super) fn new_volume(project: &ProjectStr, item: &RestoreItem, size_mib: u64
         kept: false,
         grows: false,
         replace: false,
+        standby_ms: None,
         storage: Some(item.storage.clone().unwrap_or_else(|| LOCAL.to_owned())),
     }
 }

@@ -140,6 +140,7 @@ impl State {
             let new = NewVolume { shared: restored.shared, ..new_volume(project, item, restored.size_mib) };
             self.run_volume(&VolumeCommand::Create(Box::new(new)), now_ms)?;
         }
+        let standby = old.as_ref().and_then(|old| old.standby).filter(|_| item.storage.is_none());
         if let Some(old) = old {
             if item.replaces != Some(old.id.untyped()) {
                 return Err(BackupRestoreRefusal::Exists(item.restored_as()).into());
@@ -163,6 +164,7 @@ impl State {
             labels: restored.labels.clone(),
             grows: restored.grows,
             root_image: restored.root_image.clone(),
+            standby,
             ..volume
         });
         self.follow_volume(project, &item.name);

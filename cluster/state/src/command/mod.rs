@@ -366,6 +366,8 @@ pub enum Command {
     Storage(Box<crate::storage::StorageCommand>),
     /// Begins, continues or ends a move to another node.
     Move(crate::moves::MoveCommand),
+    /// Changes a standby copy, or the bound of a volume.
+    Standby(crate::standby::StandbyCommand),
     /// Pauses or suspends a running VM, or lets it continue. Resuming is legal if its node has room.
     SetInactive {
         /// The VM.

@@ -60,6 +60,7 @@ impl Command {
             Self::StateBackup(command) => command.kind(),
             Self::Storage(command) => command.kind(),
             Self::Move(command) => command.kind(),
+            Self::Standby(command) => command.kind(),
             Self::SetInactive { .. } => "set_inactive",
             Self::RenewVm { .. } => "renew_vm",
             Self::If { command, .. } | Self::Anywhere { command, .. } => command.kind(),
@@ -94,6 +95,7 @@ impl Command {
             Self::Schedule(command) => command.may_be_repeated(),
             Self::StateBackup(command) => command.may_be_repeated(),
             Self::Storage(command) => command.may_be_repeated(),
+            Self::Standby(command) => command.may_be_repeated(),
             _ => false,
         }
     }
@@ -164,6 +166,7 @@ impl Command {
             | Self::BackupRestore(_)
             | Self::StateBackup(_)
             | Self::Move(_)
+            | Self::Standby(_)
             | Self::SetInactive { .. }
             | Self::RenewVm { .. }
             | Self::Handover(_)

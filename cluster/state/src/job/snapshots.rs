@@ -88,6 +88,7 @@ impl State {
                 replace: false,
                 shared: false,
                 storage: None,
+                standby_ms: None,
             };
             snapshots.push(self.record_for(&new, now_ms)?.0);
             let moved = direct.mounts.extract_if(.., |other| other.volume == mount.volume);

@@ -168,6 +168,7 @@ impl State {
             self.vms_on(node).filter(|vm| vm.desired != Desired::Gone && self.heir_of_vm(vm).is_none());
         in_use(staying.map(|vm| User::Vm(vm)))?;
         self.check_volumes_left(node)?;
+        self.check_standbys_left(node)?;
         Ok(record)
     }
 

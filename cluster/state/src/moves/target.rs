@@ -11,6 +11,7 @@ use blixard_api::{ProjectStr, VmId, VolumeId};
 use super::{Group, MoveRecord, MoveRefusal, Passage};
 use crate::project::outbound::rules_plan_bytes;
 use crate::scheduler::{self, Data, Explanation, Member, Placed, Reason, Request, Size, View};
+use crate::standby::StandbyRecord;
 use crate::vm::plan_size::vm_plan_bytes;
 use crate::volume::apply::plan_bytes;
 use crate::{NODE_VMS_MAX, NodeId, Refusal, State, VmRecord, VolumeRecord, scheduling};
@@ -173,8 +174,15 @@ impl State {
         let fits = |node: &NodeId| why_not(*node).or_else(|| objection(*node)).is_none();
         let mut nodes: Vec<NodeId> = self.nodes.keys().copied().filter(fits).collect();
         nodes.retain(|node| self.strands(group, *node).is_none());
-        nodes.sort_by_cached_key(|node| Reverse(demand.merit(*node)));
+        // The node of a standby copy needs only memory and the last writes.
+        let standby = self.standby_of_group(group).and_then(|standby| standby.node);
+        nodes.sort_by_cached_key(|node| Reverse((Some(*node) == standby, demand.merit(*node))));
         nodes
+    }
+
+    /// The standby copy of a group.
+    pub fn standby_of_group(&self, group: &Group) -> Option<&Arc<StandbyRecord>> {
+        group.ids().find_map(|id| self.standby_of(id))
     }
 
     /// Why each other node cannot take a group.
@@ -227,6 +235,9 @@ impl State {
         let size = Size { disk_mib, ..Size::default() };
         let (view, vms) = (Cow::Borrowed(&self.view), self.vms_in_group(group).collect());
         let mut demand = Demand { view, vms, size, resumed: size, accelerators: BTreeMap::new() };
+        if let Some(standby) = self.standby_of_group(group) {
+            self.lend_standby_room(demand.view.to_mut(), standby);
+        }
         for vm in self.vms_in_group(group) {
             let whole = (runs == Some(vm.id)).then(|| scheduling::placed_whole(vm));
             let Some(placed) = whole.or_else(|| scheduling::placed(vm)) else { continue };

@@ -219,6 +219,10 @@ impl State {
         if self.node(record.id).is_some_and(|before| before.offer.status != record.offer.status) {
             self.touch_services_on(record.id);
         }
+        let liveness = |node: &NodeRecord| (node.offer.status, node.offer.leased, node.offer.vouched);
+        if self.node(record.id).is_some_and(|before| liveness(before) != liveness(&record)) {
+            self.note_standby_node(record.id);
+        }
         self.view.set_node(scheduling::node_info(&record));
         let keeps_labels = self.node(record.id).is_some_and(|old| {
             old.labels == record.labels && old.offer.policy.labels == record.offer.policy.labels
@@ -254,6 +258,7 @@ impl State {
 
     /// Removes the record of a node that has no VMs and volumes left.
     pub(crate) fn forget_node(&mut self, node: NodeId) {
+        self.note_standby_node(node);
         self.nodes.remove(&node);
         self.forget_peer(node);
         self.choose_edges();

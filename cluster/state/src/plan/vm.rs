@@ -83,6 +83,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
             .cloned()
             .map(|check| HealthCheck { command: lost::planned(check.command), ..check }),
         on_lease_end: match config.spec.placement.on_node_loss {
+            _ if state.standby_of(vm.id).is_some() => OnLeaseEnd::Freeze,
             OnNodeLoss::Restart | OnNodeLoss::Unknown(_) => OnLeaseEnd::Freeze,
             OnNodeLoss::Wait => OnLeaseEnd::RunOn,
         },
@@ -115,7 +116,7 @@ pub(crate) fn plan_with_volumes(state: &State, vm: &VmRecord) -> VmPlan {
         },
         inactive: vm.inactive,
         idle_suspend_ms: vm.attachments.idle_suspend_ms,
-        standby: None,
+        standby: crate::standby::plan::of_vm(state, vm),
     }
 }
 

@@ -51,5 +51,6 @@ fn automatic(host_mib: Option<u64>, quota: Quota) -> Sizes {
         memory_mib: MEMORY_MIB.into_iter().find(|mib| u64::from(*mib) <= most).or(Some(least)),
         // A quota counts the empty part of a disk too.
         disk_mib: quota.disk_mib.is_none().then_some(DISK_MIB),
+        standby_ms: None,
     }
 }

@@ -35,6 +35,7 @@ impl State {
         }
         // Newer VMs have got the next addresses, and their hosts may answer late.
         self.skip_next_addresses();
+        self.outdate_standbys();
     }
 
     /// Begins the recovered state in a cluster that imports a backup. Its hosts have nothing to adopt.
@@ -108,6 +109,7 @@ impl State {
             _ => {}
         }
         let Some(host) = self.unheard.remove(&node) else { return };
+        self.note_standby_node(node);
         // A host that has joined again has another number.
         let is_earlier = |other: &UnheardRecord| other.name == host.name && other.node < node;
         self.unheard.edit_where(is_earlier).for_each(|other| other.is_given_up = true);

@@ -57,6 +57,11 @@ impl State {
         if plan.idle_suspend_ms.is_some() {
             Arc::make_mut(&mut vm.attachments).idle_suspend_ms = plan.idle_suspend_ms;
         }
+        // The plan does not show whether the bound is that of the VM or of a volume.
+        if let Some(standby) = plan.standby.filter(|_| !self.is_near_standby(vm)) {
+            Arc::make_mut(&mut vm.spec).standby_ms = Some(standby.bound_ms);
+            vm.running.iter_mut().for_each(|running| running.spec.standby_ms = Some(standby.bound_ms));
+        }
         // The start has the recorded configuration, and a change still waits for the next one.
         if let Some(running) = &mut vm.running {
             running.spec.disk_mib = vm.spec.disk_mib;
@@ -171,8 +176,8 @@ fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
     (spec.vcpus, spec.memory_mib) = (plan.vcpus, plan.memory_mib);
     spec.placement.devices.clone_from(&plan.devices);
     spec.placement.on_node_loss = match plan.on_lease_end {
-        OnLeaseEnd::Freeze => OnNodeLoss::Restart,
-        OnLeaseEnd::RunOn => OnNodeLoss::Wait,
+        OnLeaseEnd::Freeze if plan.standby.is_none() => OnNodeLoss::Restart,
+        OnLeaseEnd::Freeze | OnLeaseEnd::RunOn => OnNodeLoss::Wait,
     };
     if derived.cmdline != plan.cmdline {
         let is_added = |word: &&str| {

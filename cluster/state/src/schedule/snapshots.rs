@@ -240,6 +240,7 @@ impl State {
                 grows: false,
                 replace: false,
                 storage: None,
+                standby_ms: None,
                 shared: false,
             };
             match self.record_for(&new, run.began_at_ms) {

@@ -96,6 +96,9 @@ pub enum StandbyRefusal {
     /// Some data of the group could not be in a cut.
     #[error("a standby copy is not possible, because {0}")]
     Impossible(String),
+    /// Data on a storage shares no instant with a copy.
+    #[error("data with a standby copy cannot move to a storage; turn the copy off first (--standby off)")]
+    Storage,
     /// The source may still run the VM.
     #[error("node {0} is not down, so its disks are newer than their standby copy")]
     SourceNotLost(String),

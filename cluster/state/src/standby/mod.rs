@@ -9,9 +9,8 @@
 mod apply;
 mod choice;
 mod command;
-mod follow;
+pub(crate) mod follow;
 mod group;
-mod moves;
 pub(crate) mod plan;
 mod promote;
 pub(crate) mod store;
@@ -20,11 +19,13 @@ mod tests;
 
 use std::sync::Arc;
 
+use blixard_agent_api::BlobRef;
 pub use blixard_api::StandbyId;
 pub use blixard_api::standby::StandbyState;
 use blixard_api::{ProjectName, VmId};
 use serde::{Deserialize, Serialize};
 
+pub use self::choice::ABSENCE_MS;
 pub use self::command::{StandbyChange, StandbyCommand, StandbyRefusal};
 use crate::changes::Item;
 use crate::table::{Record, is_zero};
@@ -69,6 +70,9 @@ pub struct StandbyRecord {
     /// The memory that this VM needs after a failover, in MiB.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory_mib: u64,
+    /// The images and kernels of the VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub content: Vec<BlobRef>,
     /// The disks, in order of id.
     pub disks: Vec<CopiedDisk>,
 }
@@ -96,6 +100,9 @@ pub struct CopiedDisk {
     /// It was part of a current copy. So the source has had a plan by which its VM needs a lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_current: bool,
+    /// The disk has moved away from the node of the copy, which begins with what it has left there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reuses_disk: bool,
 }
 
 /// The bound that a volume has of its own.

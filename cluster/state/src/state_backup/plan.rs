@@ -255,6 +255,7 @@ impl Plan {
             grows: false,
             replace: false,
             storage: Some(chosen.filter(|_| !volume.shared).unwrap_or(volume.storage_name()).to_owned()),
+            standby_ms: volume.standby.map(|bound| bound.ms),
         });
         again.map(|volume| Imported::Volume(Box::new(volume))).collect()
     }

@@ -20,7 +20,7 @@ mod idle;
 pub(crate) mod invariants;
 pub(crate) mod plan;
 mod refusal;
-mod storage_move;
+pub(crate) mod storage_move;
 #[cfg(test)]
 pub(crate) mod tests;
 mod vm;

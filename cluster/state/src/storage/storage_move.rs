@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How many of its former ids a volume remembers.
-const FORMER_IDS_MAX: usize = 16;
+pub(crate) const FORMER_IDS_MAX: usize = 16;
 
 impl State {
     /// The hidden copy of a volume, or of the disk of a VM, that is being moved.
@@ -84,6 +84,7 @@ impl State {
             return Err(StorageRefusal::Shared(volume.name.clone()).into());
         }
         self.replaceable(volume)?;
+        self.check_no_standby(volume.id.untyped())?;
         if volume.node.is_none() {
             // It has no data. The new id lets a repeated command find it.
             self.forget_volume(volume);
@@ -138,6 +139,7 @@ impl State {
     }
 
     fn move_local_disk(&mut self, before: &VmRecord, new: &NewStorageMove) -> Outcome {
+        self.check_no_standby(before.id)?;
         if let Some(volume) = before.root_volume() {
             return Err(StorageRefusal::Root { vm: before.name.clone(), volume: volume.to_owned() }.into());
         }

@@ -97,6 +97,10 @@ impl State {
 
     /// Whether the data of a VM allows no other `on_node_loss` than `wait`.
     pub fn must_wait(&self, project: &ProjectStr, spec: &VmSpec, attachments: &Attachments) -> bool {
+        // Only its copy may take it to another node.
+        if spec.standby_ms.is_some_and(|ms| ms > 0) {
+            return true;
+        }
         if self.stored(project, spec, attachments).has_all {
             return !attachments.shares.is_empty();
         }

@@ -65,6 +65,7 @@ impl State {
         self.check_init(None, &vm)?;
         self.give_ports(&mut vm, &image.config.exposed_ports)?;
         let volumes = self.check_mounts(&vm, node, waits)?;
+        self.check_standby(&vm, crate::project::usage(&vm.largest()))?;
         if waits {
             let leaving = Leaving { why: Departure::Waiting, grace_ms: 0, released: true };
             vm.upkeep.leaving = Some(leaving);
@@ -100,7 +101,7 @@ impl State {
         let is_volume = self.volumes.contains_key(&VolumeId::from_untyped(vm.id));
         // Clients choose ids, and a part of the id names the nic. With the same part, a VM would take over
         // the nic of another one.
-        if is_volume || self.has_nic_like(vm.id) {
+        if is_volume || self.has_nic_like(vm.id) || self.is_standby_id(vm.id) {
             return Err(Refusal::IdTaken(vm.id));
         }
         self.check_beside_services(&vm)?;

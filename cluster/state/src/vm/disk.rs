@@ -91,6 +91,8 @@ impl State {
             Cause::Trouble => Ok(()),
             _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
             _ if vm.is_portable() => Ok(()),
+            // It comes back from the copy of its volumes, and never empty.
+            _ if self.standby_of(vm.id).is_some() => Err(Tie::Volumes),
             _ if spelling::typed(&vm.spec).awaits_files || vm.attachments.awaits_copies() => Err(Tie::Files),
             Cause::Drain | Cause::NodeLost => Ok(()),
         }
@@ -112,6 +114,7 @@ impl State {
 
     pub(crate) fn note_given_disk(&mut self, vm: VmRecord) -> Outcome {
         self.touch_plan(vm.node);
+        self.renew_standby_of(vm.id);
         self.changed_vm(VmRecord { has_volume: true, ..vm })
     }
 }

@@ -113,6 +113,7 @@ impl State {
         let mut spec = parent.spec.clone();
         // The user has asked only for the removal of the parent.
         spec.auto_remove = None;
+        spec.standby_ms = None;
         spec.expiry = own.expiry;
         if let Some(annotations) = &own.annotations {
             spec.annotations.clone_from(annotations);

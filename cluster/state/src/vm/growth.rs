@@ -9,7 +9,6 @@ use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::volume::apply::disk_usage;
 use crate::{Outcome, State, VmRecord, VolumeRecord};
 
 /// Largest disk or volume in MiB.
@@ -109,7 +108,7 @@ impl State {
             if !is_confirmed {
                 return Some(Verdict::Unconfirmed);
             }
-            if self.check_usage(&vm.project, disk_usage(more)).is_err() {
+            if self.check_usage(&vm.project, self.growth_usage(disk, more)).is_err() {
                 return Some(Verdict::OverQuota);
             }
             // As much room as a step takes stays for other VMs.

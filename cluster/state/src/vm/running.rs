@@ -213,6 +213,7 @@ fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
     VmSpec {
         labels: wanted.labels.clone(),
         disk_mib: wanted.disk_mib,
+        standby_ms: wanted.standby_ms,
         default_sizes: wanted.default_sizes,
         stop_grace_ms: wanted.stop_grace_ms,
         restart: wanted.restart.clone(),

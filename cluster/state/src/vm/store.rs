@@ -151,6 +151,7 @@ impl State {
             self.view.take(node, vm.id);
         }
         scheduling::put(&mut self.view, &vm);
+        self.note_standby_vm(&vm);
         self.note_root_image(&vm);
         self.vms.table.put(vm)
     }
@@ -209,6 +210,7 @@ impl State {
     /// Removes the record of a VM of which nothing is left.
     pub(crate) fn remove_vm(&mut self, vm: Arc<VmRecord>) {
         self.unindex(&vm);
+        self.note_standby_vm(&vm);
         self.follow_member(vm.id, None);
         if let Some(node) = vm.resumes_on() {
             self.view.take(node, vm.id);

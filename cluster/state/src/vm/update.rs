@@ -228,6 +228,10 @@ impl State {
             }
         }
         self.has_room_to_change(&before, &vm)?;
+        let copied = |vm: &VmRecord| (vm.standby_ms(), vm.spec.disk_mib, vm.attachments.shares.len());
+        if has_other_volumes || copied(&vm) != copied(&before) {
+            self.check_standby(&vm, project::usage(&vm.largest()).minus(project::usage(&before.largest())))?;
+        }
         // With another restart policy it may start by itself.
         if vm.holds_volumes() && !before.holds_volumes() {
             if has_other_volumes {

@@ -56,6 +56,9 @@ pub struct Upkeep {
     /// The last move with its data: see [`VmRecord::moved`](crate::VmRecord::moved).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<Moved>,
+    /// The last promotion of its standby copy: see [`VmRecord::failover`](crate::VmRecord::failover).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Box<crate::standby::Failover>>,
     /// The placement that a failed move has prepared. No later one gets this number, because the target's
     /// agent could take it for the handover of that move.
     #[serde(skip_serializing_if = "is_zero")]

@@ -113,7 +113,7 @@ impl State {
         }
     }
 
-    fn changeable_volume(&self, id: VolumeId, if_generation: Option<u64>) -> Result<VolumeRecord, Refusal> {
+    pub(crate) fn changeable_volume(&self, id: VolumeId, if_generation: Option<u64>) -> Result<VolumeRecord, Refusal> {
         let volume = self.volumes.get(&id).filter(|volume| volume.removed_since == 0);
         let volume = volume.ok_or_else(|| VolumeRefusal::Unknown(id.to_string()))?;
         self.check_not_moving(volume)?;
@@ -136,7 +136,7 @@ impl State {
             return Err(VolumeRefusal::Shrinks { name: volume.name, has: volume.size_mib }.into());
         };
         if more > 0 {
-            self.check_usage(&volume.project, disk_usage(more))?;
+            self.check_usage(&volume.project, self.growth_usage(id.untyped(), more))?;
             if let Some(node) = volume.node {
                 self.check_disk(node, if volume.storage.is_some() { 0 } else { more }, 0)?;
                 self.touch_plan(node);

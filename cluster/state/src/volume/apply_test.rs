@@ -44,6 +44,7 @@ fn new(number: u128, name: &str) -> NewVolume {
         grows: false,
         replace: false,
         storage: None,
+        standby_ms: None,
         shared: false,
     }
 }

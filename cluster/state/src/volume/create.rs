@@ -6,6 +6,7 @@ use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
 use blixard_api::{ProjectStr, VmId, VolumeId};
 
+use crate::standby::Bound;
 use crate::volume::apply::disk_usage;
 use crate::volume::{Original, VOLUMES_MAX};
 use crate::{
@@ -52,7 +53,7 @@ impl State {
         new: &NewVolume,
         now_ms: u64,
     ) -> Result<(VolumeRecord, Option<Arc<VolumeRecord>>), Refusal> {
-        if self.has_disk_id(new.id.untyped()) {
+        if self.has_disk_id(new.id.untyped()) || self.is_standby_id(new.id.untyped()) {
             return Err(VolumeRefusal::IdTaken(new.id).into());
         }
         let old = match self.volume_named(&new.project, &new.name) {
@@ -119,7 +120,10 @@ impl State {
             is_move: false,
             former_ids: Vec::new(),
             expires_at_ms: 0,
+            standby: new.standby_ms.map_or(old.as_ref().and_then(|old| old.standby), Bound::chosen),
+            promoted_as: None,
         };
+        self.check_standby_of_new(&volume, old.as_deref())?;
         node.map_or(Ok(()), |node| self.check_node_for(&volume, node))?;
         Ok((volume, old))
     }
@@ -156,6 +160,8 @@ impl State {
             is_move: false,
             former_ids: Vec::new(),
             expires_at_ms: 0,
+            standby: None,
+            promoted_as: None,
         }
     }
 

@@ -60,6 +60,9 @@ pub struct KeptRecord {
     /// For an expected disk, the generation of the first plan that gives it up. Otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub expected_since: u64,
+    /// A standby copy has taken its place, and lacks its last writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_diverged: bool,
 }
 
 impl Record for KeptRecord {
@@ -92,6 +95,7 @@ impl KeptRecord {
             image: Some(vm.config().pins.image),
             may_have_data: true,
             expected_since: 0,
+            has_diverged: false,
         }
     }
 
@@ -108,6 +112,7 @@ impl KeptRecord {
             image: volume.base_image().map(|image| image.blob),
             may_have_data: true,
             expected_since: 0,
+            has_diverged: false,
         })
     }
 
@@ -123,7 +128,13 @@ impl KeptRecord {
             image: kept.image,
             may_have_data: counts,
             expected_since: 0,
+            has_diverged: kept.diverged,
         }
+    }
+
+    /// Whether the plan of its node has yet to say that it has diverged.
+    pub(crate) fn awaits_divergence(&self) -> bool {
+        self.has_diverged && self.expected_since > 0
     }
 
     fn counted_mib(&self) -> u64 {
@@ -200,9 +211,14 @@ impl State {
     pub fn check_replacement(&self, project: &ProjectStr, more_mib: u64) -> Result<(), Refusal> {
         let Some(limit) = self.kept_limit(project) else { return Ok(()) };
         let kept = self.kept_mib(project);
-        let total = self.usage(project).disk_mib.saturating_add(kept).saturating_add(more_mib);
+        let used = self.usage(project).disk_mib.saturating_add(self.standby_mib(project));
+        let total = used.saturating_add(kept).saturating_add(more_mib);
         if total <= limit {
             return Ok(());
+        }
+        if kept == 0 && self.standby_mib(project) > 0 {
+            let what = "MiB of disk, standby copies included".to_owned();
+            return Err(Refusal::OverQuota { project: project.to_owned(), what, limit, total });
         }
         Err(VolumeRefusal::KeptOverQuota { project: project.to_owned(), limit, total, kept }.into())
     }
@@ -281,6 +297,9 @@ impl State {
     fn remove_kept(&mut self, key: (NodeId, VmId)) {
         if let Some(kept) = self.kept.table.remove(&key) {
             self.count_kept(&kept, u64::saturating_sub);
+            if kept.awaits_divergence() {
+                self.touch_plan(kept.node);
+            }
         }
     }
 

@@ -99,6 +99,12 @@ pub struct VolumeRecord {
     /// It was the disk of a removed VM, and has this time for `upgrade/expiry.rs`; otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub expires_at_ms: u64,
+    /// The bound of its standby copy. Without one, it still has the copy of a VM that mounts it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<crate::standby::Bound>,
+    /// If this is its id, its node has made it of the standby copy with that id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promoted_as: Option<VolumeId>,
 }
 
 impl Record for VolumeRecord {
@@ -232,6 +238,9 @@ pub struct NewVolume {
     /// A storage or `local`. Absent: that of the replaced volume, or of the original, or the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// The bound of its standby copy in milliseconds, or 0 for none. Absent: that of the replaced volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_ms: Option<u64>,
 }
 
 /// A change of named volumes or kept disks.

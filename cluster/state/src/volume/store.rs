@@ -186,6 +186,7 @@ impl State {
         if let Some((node, placed)) = scheduling::placed_volume(&volume) {
             self.view.put(node, placed);
         }
+        self.note_standby_volume(&volume);
         self.volumes.table.put(volume)
     }
 
@@ -199,6 +200,7 @@ impl State {
 
     pub(crate) fn forget_volume(&mut self, volume: &VolumeRecord) {
         self.unindex_volume(volume);
+        self.note_standby_volume(volume);
         self.volumes.table.remove(&volume.id);
         self.touch_plan_of(volume);
     }

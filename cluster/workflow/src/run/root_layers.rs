@@ -33,7 +33,7 @@ impl Runner<'_> {
     pub(super) async fn discard_disk(&self, vm: VmId) {
         let Self { client, project, .. } = *self;
         let kept = client.list_volumes(project, None).await.unwrap_or_default().items;
-        let own = kept.into_iter().filter(|disk| disk.vm == vm && disk.project == project);
+        let own = kept.into_iter().filter(|disk| disk.vm == vm && disk.project == project && !disk.diverged);
         // A disk that is or was on a storage stays as a volume. A kept disk is then from before its move.
         let deleted = client.call(endpoint::DeleteVolume.at((project, &disk_name(vm))).unread()).await;
         if deleted.is_err_and(|error| matches!(error.status(), Some(403 | 404)))

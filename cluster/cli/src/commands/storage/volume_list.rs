@@ -228,6 +228,7 @@ mod tests {
             named: false,
             stays: false,
             shared: false,
+            diverged: false,
         });
         let data = volume(serde_json::json!({
             "id": id, "project": "default", "name": "data", "size_mib": 2048, "node": "n1", "generation": 1,
