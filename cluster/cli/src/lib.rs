@@ -175,6 +175,7 @@ async fn dispatch(
         Command::Token(command) => token::token(&context, command).await,
         Command::Context(command) => commands::context::context(wishes, output, command).await,
         Command::Config(command) => config::config(&context, &command).await,
+        Command::Notify(command) => commands::notify::notify(&context, command).await,
         Command::Policy(command) => policy::policy(&context, named, command).await,
         Command::Audit(options) => audit::audit(&context, named, &options).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,

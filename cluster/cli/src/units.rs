@@ -2,7 +2,7 @@
 
 pub use blixard_api::client::now_ms;
 pub use blixard_manifest::syntax::units::{
-    milliseconds, parse_duration, parse_mib, parse_mib_u32, parse_seconds, parse_vcpus,
+    milliseconds, parse_duration, parse_mib, parse_mib_u32, parse_seconds, parse_standby, parse_vcpus,
 };
 pub use blixard_workflow::wait::show_short;
 

@@ -21,7 +21,7 @@ use super::wanted::ComposeService;
 use super::{health, jobs, process, support};
 use crate::syntax::limits::parse_idle_time;
 use crate::syntax::secrets;
-use crate::syntax::units::parse_seconds;
+use crate::syntax::units::{parse_seconds, parse_standby};
 
 /// Longest time to shut down that the API accepts (a day).
 const GRACE_SECONDS_MAX: u32 = 24 * 60 * 60;
@@ -176,6 +176,7 @@ impl Reader<'_> {
             "user" => spec.user = Some(parsed(node, key, user)?),
             "workdir" | "working_dir" => spec.cwd = Some(parsed(node, key, folder)?),
             "cold" => spec.cold = truth(node, key)?,
+            "standby" => spec.standby_ms = Some(parsed(node, key, parse_standby)?),
             "idle_suspend" => attachments.idle_suspend_ms = parsed(node, key, parse_idle_time)?.0,
             "service" => service.balancer = super::balancer::read(node)?,
             "storage" => spec.storage = Some(storage(node)?),

@@ -8,7 +8,7 @@ use super::tree::{Entry, Node, Problem, problem};
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 22] = [
+pub const FIELDS: [&str; 23] = [
     "vcpus",
     "memory",
     "disk",
@@ -24,6 +24,7 @@ pub const FIELDS: [&str; 22] = [
     "health",
     "constraints",
     "on_node_loss",
+    "standby",
     "service",
     "schedule",
     "timezone",

@@ -12,6 +12,7 @@ use super::notes::Notes;
 use super::order::sort;
 use super::tree::{Node, Problem, Value, problem};
 use super::wanted::{ComposeService, Wanted};
+use crate::syntax::units::parse_standby;
 
 const TOP: [&str; 5] = ["name", "vms", "volumes", "networks", "quota"];
 
@@ -139,7 +140,8 @@ fn volume(name: String, line: usize, node: Option<&Node>) -> Result<VolumeSpec, 
                 match entry.key.as_str() {
                     "size" => volume.size_mib = Some(mib(&entry.node, "size")?),
                     "storage" => volume.storage = Some(storage(&entry.node)?),
-                    other => return Err(problem(line, unknown(other, "it", &["size", "storage"]))),
+                    "standby" => volume.standby_ms = Some(parsed(&entry.node, "standby", parse_standby)?),
+                    other => return Err(problem(line, unknown(other, "it", &["size", "storage", "standby"]))),
                 }
             }
         }

@@ -88,6 +88,7 @@ fn filled() -> State {
     let command =
         crate::storage::StorageCommand::Add { name: "ceph".into(), pool: crate::testing::pool("p") }.into();
     cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
+    crate::standby::tests::fill(&mut cluster.state);
     crate::moves::tests::fill(&mut cluster.state);
     cluster.state.begin_recovery(102, 1);
     cluster.state
@@ -104,6 +105,7 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
     let (vm, job, volume) = (id(1), job_id(100), state.volume_named("default".into(), "data").unwrap().id);
     let (kept, backup, restore) = (id(101), crate::backup::tests::FIRST, id(600));
     let moved = id(crate::moves::tests::MOVE);
+    let standby = state.standbys().next().unwrap().id;
     let expected = format!(
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
@@ -113,14 +115,15 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
          version/storage/ceph rollout/shop/web restore unheard/1 \
          difference/job/{job} kept/1/{kept} service/default/web address-pool/lan address/{ADDRESS} \
          holder/{ADDRESS} mesh peer/1 recovery-key backup-target/nas backup/{backup} \
-         backup-restore/default/{restore} schedule/default/nightly state-backup storage/ceph move/{moved}"
+         backup-restore/default/{restore} schedule/default/nightly state-backup storage/ceph move/{moved} \
+         standby/{standby}"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);
     let mut prefixes: Vec<&str> = keys.iter().map(|key| key.split('/').next().unwrap()).collect();
     prefixes.dedup();
     // It has records only while the state refuses all commands.
-    prefixes.push("handed");
+    prefixes.insert(prefixes.iter().position(|prefix| *prefix == "standby").unwrap(), "handed");
     assert_eq!(prefixes, PREFIXES, "`filled` must create a record in each table");
 }
 

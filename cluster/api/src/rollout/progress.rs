@@ -96,6 +96,8 @@ pub enum Task {
     SetInternal(bool),
     /// Grows a volume to this size in MiB.
     GrowVolume(u64),
+    /// Gives the standby copy of a volume this bound in milliseconds, or removes it with 0.
+    SetStandby(u64),
     /// Sets the quota of the project.
     SetQuota,
     /// Creates a volume.
@@ -324,6 +326,7 @@ impl Task {
             Self::CreateNetwork => "create_network",
             Self::SetInternal(_) => "change_network",
             Self::GrowVolume(_) => "grow_volume",
+            Self::SetStandby(_) => "change_volume",
             Self::SetQuota => "set_quota",
             Self::CreateVolume(_) => "create_volume",
             Self::RenewVolume(_) => "renew_volume",

@@ -38,6 +38,7 @@ use crate::commands::logs::LogsOptions;
 use crate::commands::migrate::MigrateOptions;
 use crate::commands::network::NetworkCommand;
 use crate::commands::node::NodeCommand;
+use crate::commands::notify::NotifyCommand;
 use crate::commands::outbound::OutboundCommand;
 use crate::commands::policy::PolicyCommand;
 use crate::commands::port::PortOptions;
@@ -255,6 +256,9 @@ pub enum Command {
     /// Settings of the node: reload
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Webhooks and mail addresses that are told about problems: add, list, test, remove
+    #[command(subcommand)]
+    Notify(NotifyCommand),
     /// Policies, which permit or forbid more than roles: store, list, show, test, remove
     #[command(subcommand)]
     Policy(PolicyCommand),

@@ -11,7 +11,7 @@ use crate::output::{Output, gathered, joined};
 use crate::remote::choice::{Choice, Wishes};
 
 /// The commands that print one list and change nothing.
-const LISTS: [&str; 24] = [
+const LISTS: [&str; 26] = [
     "ps",
     "images",
     "address ls",
@@ -25,7 +25,9 @@ const LISTS: [&str; 24] = [
     "job ls",
     "kernel ls",
     "network ls",
+    "node losses",
     "node ls",
+    "notify ls",
     "policy ls",
     "quota ls",
     "schedule ls",

@@ -57,6 +57,9 @@ pub struct DefaultSizes {
     /// Storage for new disks and volumes, or `local`; shared volumes are always local
     #[arg(long, value_name = "NAME", value_parser = |text: &str| setting(text, |name| Ok(name.to_owned())))]
     storage: Option<Setting<String>>,
+    /// Standby copy for new volumes and for VMs that would wait for a lost host, for example 5s, or `off`
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| setting(text, units::parse_standby))]
+    standby: Option<Setting<u64>>,
 }
 
 /// The result of both commands. The storage is absent if the user may not read it.
@@ -88,13 +91,16 @@ pub async fn defaults(context: &Context, command: DefaultsCommand) -> Result<u8,
         // A policy may permit a change and no read.
         None => unless(403, client.default_storage(project).await)?,
     };
-    let sizes = match wanted.filter(|it| it.vcpus.is_some() || it.memory.is_some() || it.disk.is_some()) {
+    let has_sizes =
+        |it: &DefaultSizes| it.vcpus.is_some() || it.memory.is_some() || it.disk.is_some() || it.standby.is_some();
+    let sizes = match wanted.filter(has_sizes) {
         None => client.defaults(project).await?,
         Some(sizes) => {
             let change = |before: Sizes| Sizes {
                 vcpus: sizes.vcpus.map_or(before.vcpus, |new| new.0),
                 memory_mib: sizes.memory.map_or(before.memory_mib, |new| new.0),
                 disk_mib: sizes.disk.map_or(before.disk_mib, |new| new.0),
+                standby_ms: sizes.standby.map_or(before.standby_ms, |new| new.0),
             };
             client.change_defaults(project, change).await?
         }
@@ -122,6 +128,11 @@ fn table(Shown { sizes: defaults, storage }: &Shown) -> String {
     row("vcpus", vcpus.to_string(), |sizes| Some(sizes.vcpus?.to_string()));
     row("memory", memory, |sizes| Some(format!("{} MiB", sizes.memory_mib?)));
     row("disk", format!("{disk_mib} MiB"), |sizes| Some(format!("{} MiB", sizes.disk_mib?)));
+    if defaults.effective.standby_ms.is_some() {
+        row("standby", String::new(), |sizes| {
+            sizes.standby_ms.map(|ms| if ms == 0 { "off".to_owned() } else { units::show_age(ms) })
+        });
+    }
     if let Some(StorageDefaults { cluster, project, .. }) = storage {
         let origins = [("project", project), ("cluster", cluster)];
         let found = origins.into_iter().find_map(|(origin, name)| Some((name.as_deref()?, origin)));

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use blixard_api::endpoint;
 use blixard_api::removal::KeepDisk;
-use blixard_api::vm::{StopVm, VmView};
+use blixard_api::standby::StandbyState;
+use blixard_api::vm::{StartVm, StopVm, VmView};
 use blixard_workflow::wait::{DONE_TIME, VmRef};
 use clap::{Args, ValueEnum};
 
@@ -13,6 +14,7 @@ use crate::error::{CliError, code};
 use crate::exit::{ended, exit_code, failed};
 use crate::options::vm::VmArgs;
 use crate::options::wait::{StartWait, WaitOptions};
+use crate::output::{standby, terminal};
 use crate::remote::context::Context;
 use crate::remote::lifecycle::{AUTO_REMOVE_TIME, LONG_GRACE, await_auto_removal, each, started};
 use crate::units;
@@ -59,6 +61,14 @@ pub struct StartOptions {
     /// The health check does not run either.
     #[arg(long)]
     pub rescue: bool,
+    /// Boot from the standby copy although it is behind; shows its age, and asks
+    ///
+    /// The VM's host must be down. What the copy lacks stays there, as a kept disk.
+    #[arg(long)]
+    pub from_standby: bool,
+    /// With --from-standby: do not ask
+    #[arg(short, long, requires = "from_standby")]
+    pub yes: bool,
     /// What to wait for before returning
     ///
     /// `ready` fails if another command stops or removes the VM first.
@@ -155,8 +165,14 @@ pub async fn stop_one(
 
 /// `start`.
 pub async fn start(context: &Context, options: &StartOptions) -> Result<u8, CliError> {
+    if options.from_standby && !agrees_to_copies(context, options).await? {
+        return Ok(code::ERROR);
+    }
     each(context, "starting", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = if options.rescue {
+        let view = if options.from_standby {
+            let request = StartVm { from_standby: true, rescue: options.rescue, stay: false };
+            vm.client.call(endpoint::StartVm.at((vm.project, vm.name)).json(&request)).await?
+        } else if options.rescue {
             vm.client.rescue_vm(vm.project, vm.name).await?
         } else {
             vm.client.call(endpoint::StartVm.at((vm.project, vm.name))).await?
@@ -165,6 +181,22 @@ pub async fn start(context: &Context, options: &StartOptions) -> Result<u8, CliE
         Ok(Some(view.name))
     })
     .await
+}
+
+/// Shows the age of each copy that is behind, and asks once. The node refuses what cannot start from a copy.
+async fn agrees_to_copies(context: &Context, options: &StartOptions) -> Result<bool, CliError> {
+    let mut is_lossy = false;
+    for name in &options.vms.vms {
+        let view = context.client.call(endpoint::GetVm.at((&context.project, name))).await?;
+        let Some(copy) = view.standby.as_deref() else { continue };
+        if copy.state == StandbyState::Behind && copy.usable {
+            context.output.note(&standby::question(&view.name, copy, units::now_ms()));
+        }
+        // A current copy may fall behind before the request.
+        is_lossy |= copy.usable;
+    }
+    let question = "Start without the later writes?";
+    Ok(!is_lossy || options.yes || terminal::confirm(question, "add --yes if you agree")?)
 }
 
 /// `restart`.

@@ -31,6 +31,7 @@ pub mod logs;
 pub mod migrate;
 pub mod network;
 pub mod node;
+pub mod notify;
 pub mod outbound;
 pub mod policy;
 pub mod port;

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::error::CliError;
 use crate::options::filter::{Filters, VmKey, mentions, passes, vm_has};
 use crate::output::results::{inspect_each, list};
-use crate::output::{Format, Table, ports};
+use crate::output::{Format, Table, ports, standby};
 use crate::remote::context::Context;
 use crate::units::{self, now_ms, show_age, show_bytes};
 
@@ -257,6 +257,10 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
     if has_expiries {
         head.push("EXPIRES");
     }
+    let has_standbys = views.iter().any(|view| view.standby.is_some());
+    if has_standbys {
+        head.push("STANDBY");
+    }
     let has_ports = views.iter().any(|view| !view.attachments.ports.is_empty());
     if has_ports {
         head.push("PORTS");
@@ -284,6 +288,9 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
         }
         if has_expiries {
             row.push(expires(view, now_ms));
+        }
+        if has_standbys {
+            row.push(standby::cell(view.standby.as_deref(), now_ms));
         }
         if has_ports {
             row.push(ports::show(&view.attachments.ports));
@@ -367,6 +374,15 @@ mod tests {
         let ends: Vec<&str> =
             text.lines().filter_map(|line| line.split("  ").last()).map(str::trim).collect();
         assert_eq!(ends, ["PORTS", "8080->80/tcp", "-"]);
+    }
+
+    #[test]
+    fn standby_copies_are_shown_if_a_vm_has_one() {
+        let copy = json!({ "node": "n2", "bound_ms": 5000, "state": "current", "usable": true, "age_ms": 400 });
+        let db = VmView { standby: serde_json::from_value(copy).unwrap(), ..view("db") };
+        let text = table(&[db, view("web")], false, false, 1_090_000);
+        let ends: Vec<&str> = text.lines().filter_map(|line| line.split("  ").last()).map(str::trim).collect();
+        assert_eq!(ends, ["STANDBY", "n2 (0.4s)", "-"]);
     }
 
     #[test]

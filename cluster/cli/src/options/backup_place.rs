@@ -70,7 +70,7 @@ fn is_input(file: &Path) -> bool {
 }
 
 /// The text of the file that an option names. Messages do not repeat its name, because it may be the secret.
-fn read(option: &str, file: Option<&Path>) -> Result<Option<String>, CliError> {
+pub fn read(option: &str, file: Option<&Path>) -> Result<Option<String>, CliError> {
     let Some(file) = file else { return Ok(None) };
     let forms = format!("{option} FILE, or a pipe and {option} -");
     if is_input(file) && io::stdin().is_terminal() {

@@ -65,6 +65,12 @@ pub struct PlacementOptions {
     /// share always waits.
     #[arg(long, value_enum, value_name = "WHAT")]
     pub on_node_loss: Option<NodeLossOption>,
+    /// Keep a copy of all its disks on another host that lacks at most so much, such as 5s, or `off`
+    ///
+    /// If its host is lost, the VM boots from that copy. It freezes while its host has no contact with a
+    /// majority of the cluster. The least is 3s, and the cluster needs three hosts.
+    #[arg(long, value_name = "TIME", value_parser = units::parse_standby)]
+    pub standby: Option<u64>,
     /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up
     /// after N restarts in a row [new VMs: after-boot with `run --detach`, otherwise no]
     ///

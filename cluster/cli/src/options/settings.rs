@@ -161,6 +161,7 @@ impl Settings {
         spec.expiry = self.expiry.applied_to(spec.expiry)?;
         self.annotations.change(&mut spec.annotations);
         self.placement.change(&mut spec.placement);
+        spec.standby_ms = self.placement.standby.or(spec.standby_ms);
         if let Some(restart) = &self.placement.restart {
             spec.restart = restart.clone();
         }

@@ -9,6 +9,7 @@ pub mod progress;
 pub mod rates;
 pub mod results;
 pub mod screen;
+pub mod standby;
 pub mod terminal;
 mod upgrade;
 

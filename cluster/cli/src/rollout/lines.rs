@@ -21,6 +21,10 @@ pub fn lines(plan: &Plan<'_>) -> Vec<String> {
         let size = |mib: &u64| show_bytes(mib.saturating_mul(1 << 20));
         lines.push(format!("~ volume {volume}: size: {} -> {}", size(from), size(to)));
     }
+    for (volume, bound_ms) in &plan.standbys {
+        let bound = if *bound_ms == 0 { "off".to_owned() } else { crate::units::show_age(*bound_ms) };
+        lines.push(format!("~ volume {volume}: standby: {bound}"));
+    }
     if let Some(quota) = &plan.quota {
         lines.push(format!("~ quota: {}", json!(quota)));
     }

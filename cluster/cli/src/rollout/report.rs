@@ -18,10 +18,11 @@ use crate::remote::context::Context;
 use crate::remote::volumes;
 
 /// The actions that get a line, and its words.
-const WORDS: [(&str, &str); 19] = [
+const WORDS: [(&str, &str); 20] = [
     ("create_network", "created network"),
     ("change_network", "changed network"),
     ("grow_volume", "grew volume"),
+    ("change_volume", "changed volume"),
     ("set_quota", "changed quota of"),
     ("create_volume", "created volume"),
     ("renew_volume", "renewed volume"),

@@ -93,10 +93,14 @@ fn volume(entry: &Entry, usual: &str, notes: &mut Notes) -> Result<Volume, Probl
                         "size" => spec.size_mib = Some(mib(&own.node, "size")?),
                         "shared" => spec.shared = truth(&own.node, "shared")?,
                         "storage" => spec.storage = Some(storage(&own.node)?),
+                        "standby" => {
+                            let bound = crate::syntax::units::parse_standby;
+                            spec.standby_ms = Some(crate::fields::parsed(&own.node, "standby", bound)?);
+                        }
                         other => {
                             return Err(problem(
                                 own.line,
-                                unknown(other, key, &["size", "shared", "storage"]),
+                                unknown(other, key, &["size", "shared", "storage", "standby"]),
                             ));
                         }
                     }

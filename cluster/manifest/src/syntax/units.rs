@@ -97,6 +97,17 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses the bound of a standby copy into milliseconds: a time, or `off` for 0.
+pub fn parse_standby(text: &str) -> Result<u64, String> {
+    // YAML readers of other programs turn `off` into false.
+    if matches!(text, "off" | "false") {
+        return Ok(blixard_api::standby::OFF);
+    }
+    let bound_ms = milliseconds(parse_duration(text)?);
+    // `0s` reads like a promise of no loss, and must not turn the copy off.
+    blixard_api::standby::check_bound(bound_ms.max(1)).map(|()| bound_ms)
+}
+
 /// Parses a time in whole seconds. Parts of one are rounded up.
 pub fn parse_seconds(text: &str) -> Result<u32, String> {
     let seconds = parse_duration(text)?.as_millis().div_ceil(1000);

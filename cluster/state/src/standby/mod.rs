@@ -15,7 +15,7 @@ pub(crate) mod plan;
 mod promote;
 pub(crate) mod store;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::sync::Arc;
 

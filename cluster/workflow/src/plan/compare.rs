@@ -39,6 +39,8 @@ pub struct Plan<'a> {
     pub new_volumes: Vec<&'a VolumeSpec>,
     /// Volumes to grow, with present and new size in MiB.
     pub volumes: Vec<(&'a str, u64, u64)>,
+    /// Volumes whose standby copies get another bound in milliseconds, or 0 for none.
+    pub standbys: Vec<(&'a str, u64)>,
     /// New quota.
     pub quota: Option<Quota>,
     /// What to do for each service, in this order.
@@ -185,6 +187,11 @@ fn add_resources<'a>(plan: &mut Plan<'a>, wanted: &'a ApplicationSpec, present: 
         {
             plan.volumes.push((&volume.name, now.size_mib, size));
         }
+        if let (Some(ms), Some(now)) = (volume.standby_ms, present.volumes.get(&volume.name))
+            && now.standby_ms.unwrap_or(0) != ms
+        {
+            plan.standbys.push((&volume.name, ms));
+        }
     }
     plan.quota = wanted.quota.filter(|quota| *quota != present.quota);
 }
@@ -260,6 +267,7 @@ impl Plan<'_> {
             && self.changed_networks.is_empty()
             && self.new_volumes.is_empty()
             && self.volumes.is_empty()
+            && self.standbys.is_empty()
             && self.quota.is_none()
             && self.services.is_empty()
             && self.removed.is_empty()

@@ -12,7 +12,8 @@ use super::anonymous;
 use super::present::Images;
 
 /// The fields that no workload sees, or that a running VM takes over. A change of them costs no root layer.
-const OUTER_FIELDS: [&str; 17] = [
+const OUTER_FIELDS: [&str; 18] = [
+    "standby_ms",
     "labels",
     "annotations",
     "disk_mib",

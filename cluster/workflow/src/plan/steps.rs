@@ -165,6 +165,9 @@ impl List<'_> {
             self.add(&self.facts.project, Task::SetQuota);
         }
         // After the quota, which may have been too low for them.
+        for (volume, bound_ms) in &plan.standbys {
+            self.add(volume, Task::SetStandby(*bound_ms));
+        }
         for volume in &plan.new_volumes {
             self.add(&volume.name, Task::CreateVolume(self.new_volume(&volume.name)));
         }

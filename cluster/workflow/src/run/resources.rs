@@ -26,6 +26,7 @@ impl Runner<'_> {
                 client.call(endpoint::UpdateNetwork.at((project, name)).json(&change)).await?;
             }
             Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
+            Task::SetStandby(ms) => drop(client.set_volume_standby(project, name, ms).await?),
             Task::SetQuota => drop(
                 client.call(endpoint::PutQuota.at([project]).json(&wanted.quota.unwrap_or_default())).await?,
             ),

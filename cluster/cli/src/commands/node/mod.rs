@@ -3,6 +3,7 @@
 mod departures;
 mod drain;
 mod emptying;
+mod lost;
 
 use std::time::Duration;
 
@@ -26,6 +27,14 @@ pub enum NodeCommand {
     Ls,
     /// Show all details of nodes as a JSON array
     Show(NodeNames),
+    /// Show what each VM and volume would lose if its host died now
+    ///
+    /// It comes back from its standby copy, its storage or its newest backup, empty, or not at all.
+    Losses {
+        /// Names [default: all nodes]
+        #[arg(value_name = "NODE")]
+        names: Vec<String>,
+    },
     /// Place no new VMs on nodes
     Cordon(NodeNames),
     /// Allow new VMs on nodes again
@@ -37,9 +46,21 @@ pub enum NodeCommand {
     Rm {
         /// Give up the images, kernels and kept disks that no other node has, instead of waiting for them
         ///
-        /// A node that does not answer is removed only with this option.
+        /// A node that does not answer is removed only with this option, or with --lost.
         #[arg(long)]
         force: bool,
+        /// The hosts are gone for good: show what their VMs and volumes come back from, ask, and do that
+        ///
+        /// What has no standby copy and no backup is removed, unless it is disposable or on a storage. The
+        /// cluster finishes the work without this command.
+        #[arg(long)]
+        lost: bool,
+        /// With --lost: remove what has only a backup, instead of restoring it
+        #[arg(long, requires = "lost")]
+        no_backups: bool,
+        /// With --lost: do not ask
+        #[arg(short, long, requires = "lost")]
+        yes: bool,
         /// Longest time to wait for the drain, and then for the images of each node
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = units::parse_duration)]
         timeout: Duration,
@@ -211,7 +232,11 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
             }
         }
         NodeCommand::Set(options) => return set(context, *options).await,
-        NodeCommand::Rm { force, timeout, nodes } => {
+        NodeCommand::Losses { names } => lost::show(context, names).await?,
+        NodeCommand::Rm { lost: true, no_backups, yes, timeout, nodes, .. } => {
+            lost::remove(context, &nodes.names, (!no_backups, yes), timeout).await?;
+        }
+        NodeCommand::Rm { force, timeout, nodes, .. } => {
             emptying::empty(context, &nodes.names, timeout).await?;
             for name in &nodes.names {
                 let removed = remove_node(context, name, force, timeout).await?;

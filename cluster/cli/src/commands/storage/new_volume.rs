@@ -5,7 +5,7 @@ use clap::Args;
 
 use crate::error::CliError;
 use crate::remote::context::new_id;
-use crate::units::{parse_label, parse_mib};
+use crate::units::{parse_label, parse_mib, parse_standby};
 
 /// A volume to create.
 #[derive(Debug, Args)]
@@ -21,6 +21,10 @@ pub struct NewVolume {
     /// Node [default: that of the first VM that uses the volume, or one with room for an imported disk]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
+    /// Keep a copy on another host that lacks at most so much, such as 5s, or `off` [default: see `blixard
+    /// defaults show`]
+    #[arg(long, value_name = "TIME", value_parser = parse_standby)]
+    standby: Option<u64>,
     /// Label
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
@@ -34,6 +38,7 @@ impl NewVolume {
         Ok(CreateVolume {
             size_mib: self.size,
             storage: self.storage,
+            standby_ms: self.standby,
             node: self.node,
             labels: self.label.into_iter().collect(),
             ..CreateVolume::new(new_id()?, self.name)

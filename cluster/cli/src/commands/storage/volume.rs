@@ -21,7 +21,7 @@ use crate::output::results::{change_each, created, inspect_each};
 use crate::remote::context::{Context, new_id};
 use crate::remote::copies::{self, sites::Sites};
 use crate::remote::volumes::{named, note_other_image, until_there};
-use crate::units::{parse_label, parse_mib};
+use crate::units::{parse_label, parse_mib, parse_standby};
 
 /// `volume …`
 #[derive(Debug, Subcommand)]
@@ -77,6 +77,17 @@ pub enum VolumeCommand {
         volume: String,
         /// New size, for example 20G, or how much to add: +5G
         size: String,
+    },
+    /// Change the settings of volumes
+    Update {
+        /// Keep a copy on another host that lacks at most so much, such as 5s, or `off`
+        ///
+        /// The VMs that mount the volume are copied with it, and boot from that copy if their host is lost.
+        #[arg(long, value_name = "TIME", value_parser = parse_standby)]
+        standby: u64,
+        /// Names or ids
+        #[arg(required = true, value_name = "VOLUME")]
+        volumes: Vec<String>,
     },
     /// Take a snapshot of a volume
     Snapshot {
@@ -218,6 +229,16 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
             };
             let volume = client.grow_volume(project, &volume, size_mib).await?;
             created(context.output, &volume, &volume.name)
+        }
+        VolumeCommand::Update { standby, volumes } => {
+            change_each(context.output, &volumes, async |name| {
+                let volume = client.set_volume_standby(project, &name, standby).await?;
+                if standby == 0 && volume.standby.is_some() {
+                    output.note(&format!("{name}: it keeps its copy, which a VM or another volume needs"));
+                }
+                Ok(name)
+            })
+            .await
         }
         VolumeCommand::Snapshot { volume, name } => {
             copy(context, CreateVolume::snapshot(new_id()?, VolumeSource::Volume(volume), name)).await

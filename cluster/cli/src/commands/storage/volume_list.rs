@@ -2,13 +2,14 @@
 
 use blixard_api::ProjectStr;
 use blixard_api::client::ClientError;
+use blixard_api::standby::StandbyView;
 use blixard_api::storage::{LOCAL, Moving};
 use blixard_api::volume::{NamedVolume, VolumeSource, VolumeView};
 use serde::Serialize;
 
 use crate::error::CliError;
-use crate::output::Table;
 use crate::output::results::list;
+use crate::output::{Table, standby};
 use crate::remote::context::Context;
 use crate::remote::volumes::named;
 use crate::units::{self, now_ms};
@@ -81,6 +82,10 @@ impl Listed {
         }
     }
 
+    fn standby(&self) -> Option<&StandbyView> {
+        if let Self::Volume(of) = self { of.volume.standby.as_deref() } else { None }
+    }
+
     fn backed_up_at_ms(&self) -> Option<u64> {
         if let Self::Volume(of) = self { of.volume.backed_up_at_ms } else { None }
     }
@@ -121,6 +126,8 @@ fn table(volumes: &[Listed], with_project: bool, now_ms: u64) -> String {
     head.extend(has_backups.then_some("LAST BACKUP"));
     let has_storages = volumes.iter().any(|entry| entry.storage().is_some());
     head.extend(has_storages.then_some("STORAGE"));
+    let has_standbys = volumes.iter().any(|entry| entry.standby().is_some());
+    head.extend(has_standbys.then_some("STANDBY"));
     head.extend(with_project.then_some("PROJECT"));
     let mut table = Table::new(&head);
     let age = |since_ms| units::show_age(now_ms.saturating_sub(since_ms));
@@ -148,6 +155,7 @@ fn table(volumes: &[Listed], with_project: bool, now_ms: u64) -> String {
         let backup = entry.backed_up_at_ms().map(|at_ms| format!("{} ago", age(at_ms)));
         row.extend(has_backups.then(|| backup.unwrap_or_default()));
         row.extend(has_storages.then(|| entry.storage().unwrap_or(LOCAL).to_owned()));
+        row.extend(has_standbys.then(|| standby::cell(entry.standby(), now_ms)));
         row.extend(with_project.then(|| entry.project().to_string()));
         table.row(row);
     }

@@ -76,6 +76,8 @@ pub async fn copy(
     } else {
         sites.storage(original.spec.storage.as_deref(), options).await?
     };
+    // Like a clone, it begins without a standby. The other cluster may not have the hosts for one.
+    settings.spec.standby_ms = None;
     // The original may have `restart` only because its disk is on a storage.
     if storage == LOCAL {
         settings.spec.placement.on_node_loss = blixard_api::placement::OnNodeLoss::Wait;

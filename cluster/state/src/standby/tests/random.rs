@@ -1,0 +1,213 @@
+//! Seeded sequences over the real `apply`: of late entries, crashes and leases, and of users' commands.
+
+use std::collections::VecDeque;
+
+use blixard_agent_api::standby::VmStandby;
+use blixard_api::vm::Phase;
+
+use super::{A, B, C, new_vm, protected, three_hosts};
+use crate::standby::{StandbyChange, StandbyCommand, StandbyId, StandbyState};
+use crate::testing::{Cluster, id, stopped};
+use crate::{Command, NodeChange, NodeStatus, VmChange};
+
+/// The bound in ticks.
+const BOUND: u64 = 2;
+
+struct Dice(u64);
+
+impl Dice {
+    /// Knuth's linear congruential generator, of which only the high bits are good.
+    fn below(&mut self, end: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        usize::try_from(self.0 >> 33).unwrap() % end
+    }
+}
+
+/// The writes that a copy lacks: the ticks of the oldest and of the newest.
+type Span = Option<(u64, u64)>;
+
+fn with_write(span: Span, now: u64) -> Span {
+    Some((span.map_or(now, |(oldest, _)| oldest), now))
+}
+
+/// The source with its VMM, and the network between it and the log.
+struct Source {
+    /// Breaks a rule: the VMM disarms when `Behind` is proposed.
+    is_hasty: bool,
+    now: u64,
+    copy: StandbyId,
+    /// Its plan with the generation, and those on their way.
+    plan: (u64, VmStandby),
+    plans: VecDeque<(u64, VmStandby)>,
+    proposals: Vec<Command>,
+    has_lease: bool,
+    runs: bool,
+    armed: Option<u64>,
+    lacking: Span,
+    /// What the copy will lack once the cut under way is confirmed.
+    cutting: Option<Span>,
+}
+
+fn planned(cluster: &Cluster) -> Option<(u64, VmStandby)> {
+    let plan = cluster.plan(A);
+    Some((plan.generation.0, plan.vms.first()?.standby?))
+}
+
+impl Source {
+    fn is_late(&self) -> bool {
+        self.lacking.is_some_and(|(oldest, _)| self.now - oldest > BOUND)
+    }
+
+    fn propose(&mut self, change: StandbyChange) {
+        let (id, claim) = (self.copy, self.plan.1.claim);
+        self.proposals.push(Command::Standby(StandbyCommand::Change { id, claim, change }));
+    }
+
+    fn vmm_step(&mut self, dice: &mut Dice) {
+        match dice.below(12) {
+            0..=3 if self.has_lease && (self.armed.is_none() || !self.is_late()) => {
+                self.lacking = with_write(self.lacking, self.now);
+                self.cutting = self.cutting.map(|later| with_write(later, self.now));
+            }
+            4 => self.cutting = Some(None),
+            5 => self.lacking = self.cutting.take().unwrap_or(self.lacking),
+            6 if self.armed.is_some() => {
+                self.propose(StandbyChange::Behind { reason: "slow".into() });
+                self.armed = self.armed.filter(|_| !self.is_hasty);
+            }
+            7 => self.armed = self.armed.filter(|armed| *armed >= self.plan.1.claim),
+            8..=10 if !self.plan.1.is_current && !self.is_late() => {
+                self.armed = Some(self.plan.1.claim);
+                self.propose(StandbyChange::Current { cut: 7 });
+            }
+            11 if dice.below(4) == 0 => (self.runs, self.armed, self.cutting) = (false, None, None),
+            _ => {}
+        }
+    }
+
+    fn step(&mut self, cluster: &mut Cluster, dice: &mut Dice) {
+        let node = cluster.state.node(A).unwrap().clone();
+        match dice.below(20) {
+            0..=2 => self.now += 1,
+            3 | 4 => self.plan = self.plans.pop_front().unwrap_or(self.plan),
+            5 | 6 if !self.proposals.is_empty() => {
+                drop(cluster.run(self.proposals.swap_remove(dice.below(self.proposals.len()))));
+            }
+            7 => {
+                let is_granted = node.offer.status == NodeStatus::Up && self.plan.0 >= node.lease_generation;
+                self.has_lease = is_granted && dice.below(2) == 0;
+            }
+            8 if !self.has_lease => drop(cluster.lose(A)),
+            9 => cluster.node(A, NodeChange::Clear),
+            10 => {
+                let copy = cluster.copy(1);
+                let recovered = copy.change(StandbyChange::Recovered { cut: 7, at_ms: 1 });
+                self.proposals.extend((copy.state == StandbyState::Promoting).then_some(recovered));
+            }
+            11 if !self.runs && self.has_lease => {
+                cluster.report(1, Phase::Failed);
+                cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap();
+                (self.plan, self.runs) = (planned(cluster).unwrap(), true);
+                self.plans.clear();
+            }
+            12.. if self.runs => self.vmm_step(dice),
+            _ => {}
+        }
+        let newest = self.plans.back().unwrap_or(&self.plan).0;
+        self.plans.extend(planned(cluster).filter(|(generation, _)| *generation > newest));
+    }
+}
+
+/// The ticks that the writes span which the failover of a sequence loses; `None` if it has none.
+fn loss(seed: u64, is_hasty: bool) -> Option<u64> {
+    let (mut cluster, mut dice) = (protected(), Dice(seed));
+    let plan = planned(&cluster).unwrap();
+    let mut source = Source {
+        is_hasty,
+        now: 0,
+        copy: cluster.copy(1).id,
+        plan,
+        plans: VecDeque::new(),
+        proposals: Vec::new(),
+        has_lease: true,
+        runs: true,
+        armed: Some(plan.1.claim),
+        lacking: None,
+        cutting: None,
+    };
+    for _ in 0..400 {
+        source.step(&mut cluster, &mut dice);
+        if cluster.record(1).node == B {
+            let needed = cluster.state.node(A).unwrap().lease_generation;
+            let mut plans = source.plans.iter().chain([&source.plan]);
+            assert!(!source.has_lease && plans.all(|it| it.0 < needed), "seed {seed}: it could run twice");
+            return Some(source.lacking.map_or(0, |(oldest, newest)| newest - oldest));
+        }
+    }
+    None
+}
+
+#[test]
+fn an_automatic_failover_loses_at_most_the_bound_and_the_vm_runs_once() {
+    let losses: Vec<(u64, u64)> = (0..150).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
+    assert!(losses.len() > 30 && losses.iter().any(|(_, ticks)| *ticks == BOUND), "{losses:?}");
+    assert_eq!(losses.iter().find(|(_, ticks)| *ticks > BOUND), None);
+}
+
+#[test]
+fn the_same_sequences_find_a_vmm_that_disarms_before_the_entry() {
+    assert!((0..150).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
+}
+
+/// `apply` checks the invariants after each command, and the test cluster the plans.
+#[test]
+fn groups_follow_any_sequence_of_commands() {
+    let mut failovers = 0;
+    for seed in 0..25 {
+        let (mut cluster, mut dice) = (three_hosts(), Dice(seed));
+        for _ in 0..120 {
+            let number = [1, 2, 3][dice.below(3)];
+            let node = [A, B, C][dice.below(3)];
+            let Some(vm) = cluster.state.vm(id(number)).cloned() else {
+                let volumes: [&[&str]; 4] = [&[], &["a"], &["b"], &["a", "b"]];
+                let new = new_vm(number, [None, Some(5000)][dice.below(2)], volumes[dice.below(4)]);
+                drop(cluster.run(if dice.below(3) == 0 { stopped(new) } else { new }));
+                continue;
+            };
+            let (id, epoch, copy) = (vm.id, vm.epoch, cluster.state.standby_of(vm.id).cloned());
+            let change = |change| copy.as_ref().map(|copy| copy.change(change));
+            let command = match dice.below(16) {
+                0 => Some(Command::StartVm { id, if_generation: None }),
+                1 => Some(Command::StopVm { id, grace_ms: 0, if_generation: None }),
+                2 if vm.desired == blixard_api::vm::Desired::Gone => Some(Command::ForgetVm { id, epoch }),
+                2 => Some(Command::DeleteVm { id, force: true, if_generation: None }),
+                3 => Some(Command::Vm { id, epoch, change: VmChange::Place { node } }),
+                4 => Some(Command::Node { node, change: NodeChange::ForceDown }),
+                5 | 6 => Some(Command::Node { node, change: NodeChange::Clear }),
+                7 => change(StandbyChange::Assign { node }),
+                8 | 9 => change(StandbyChange::Current { cut: 7 }),
+                10 => change(StandbyChange::Promote),
+                11 | 12 => change(StandbyChange::Recovered { cut: 7, at_ms: 1 }),
+                13 => {
+                    drop(cluster.update(number, |spec| spec.standby_ms = Some([0, 3000, 9000][dice.below(3)])));
+                    None
+                }
+                _ if vm.start > 0 => {
+                    cluster.report(number, [Phase::Running, Phase::Running, Phase::Stopped][dice.below(3)]);
+                    None
+                }
+                _ => None,
+            };
+            drop(command.map(|command| cluster.run(command)));
+            for node in [A, B, C] {
+                cluster.plan(node);
+            }
+            let now = cluster.state.vm(id).filter(|now| now.node != vm.node && vm.has_volume && copy.is_some());
+            if let Some(now) = now {
+                assert!(now.has_volume && now.failover().is_some(), "seed {seed}: it has moved without its disk");
+                failovers += 1;
+            }
+        }
+    }
+    assert!(failovers > 0);
+}
