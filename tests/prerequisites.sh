@@ -137,6 +137,7 @@ for group in "$@"; do
         file /usr/bin/nix nix-bin
         program busybox busybox
         program restic restic
+        file /usr/lib/python3/dist-packages/aiosmtpd python3-aiosmtpd
         program skopeo skopeo
         program systemd-analyze systemd
         program prometheus prometheus

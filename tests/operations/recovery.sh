@@ -223,8 +223,7 @@ the_pool_is_checked() {
 
 the_dead_node_is_removed_and_another_joins_again() {
     if is_listed rig2; then
-        try blixard rm -f --no-wait pooled
-        try documented rig0 how-to/add-and-remove-hosts.md 'blixard node rm --force NAME' NAME=rig2
+        try documented rig0 how-to/add-and-remove-hosts.md 'blixard node rm --lost NAME' 'NAME=rig2 --yes'
     fi
     if ! is_listed rig1; then
         try on rig1 "rm -rf $node_folder.old"

@@ -357,6 +357,8 @@ impl From<Refusal> for Failure {
             Refusal::Backup(refusal) => refusal.into(),
             Refusal::BackupRestore(refusal) => refusal.into(),
             Refusal::Schedule(refusal) => refusal.into(),
+            Refusal::Notify(refusal) => refusal.into(),
+            Refusal::Loss(refusal) => refusal.into(),
             Refusal::StateBackup(refusal) => refusal.into(),
             Refusal::Recovery(refusal) => refusal.into(),
             Refusal::Storage(refusal) => refusal.into(),

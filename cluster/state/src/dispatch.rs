@@ -82,6 +82,8 @@ impl State {
             Command::BackupRestore(command) => self.run_backup_restore(command, now_ms),
             Command::Schedule(command) => self.run_schedule(command, now_ms),
             Command::StateBackup(command) => self.run_state_backup(command, now_ms),
+            Command::Notify(command) => self.run_notify(command, now_ms),
+            Command::Loss(command) => self.run_loss(command, now_ms),
             Command::Storage(command) => self.run_storage(command),
             Command::Move(command) => self.run_move(command),
             Command::Standby(command) => self.run_standby(command),

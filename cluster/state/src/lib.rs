@@ -24,12 +24,14 @@ pub mod events;
 pub mod invariants;
 pub mod job;
 mod list_version;
+pub mod loss;
 pub mod member;
 pub mod mesh;
 pub mod moves;
 mod needs;
 pub mod network;
 mod node;
+pub mod notify;
 mod outcome;
 pub mod plan;
 pub mod planner;
@@ -177,6 +179,12 @@ table::define_state! {
         Handed(String) = "handed" in handed: upgrade::handover::HandedRecord,
         /// A standby copy.
         Standby(standby::StandbyId) = "standby" in standbys: standby::StandbyRecord as standby::store::Standbys,
+        /// A notifier by name.
+        Notifier(String) = "notifier" in notifiers: notify::NotifierRecord,
+        /// One occurrence of a problem.
+        Incident(u64) = "incident" in incidents: notify::IncidentRecord,
+        /// The removal of a lost node.
+        Removal(NodeId) = "removal" in removals: loss::RemovalRecord,
     }
     compared {
         /// Index of the newest applied log entry.

@@ -317,6 +317,12 @@ pub enum Refusal {
     /// It is not possible for the backups of the state.
     #[error("{0}")]
     StateBackup(crate::state_backup::StateBackupRefusal),
+    /// It is not possible for this notifier.
+    #[error("{0}")]
+    Notify(crate::notify::NotifyRefusal),
+    /// The node cannot be removed as lost.
+    #[error("{0}")]
+    Loss(crate::loss::LossRefusal),
     /// A storage does not allow it.
     #[error("{0}")]
     Storage(crate::storage::StorageRefusal),

@@ -87,6 +87,8 @@ pub enum Resource {
     Schedules(ProjectName),
     /// A storage by name.
     Storage(String),
+    /// A notifier by name.
+    Notifier(String),
 }
 
 impl Resource {
@@ -127,6 +129,7 @@ impl fmt::Display for Resource {
             Self::BackupRestores(project) => write!(f, "backup-restores/{project}"),
             Self::Schedules(project) => write!(f, "schedules/{project}"),
             Self::Storage(name) => write!(f, "storage/{name}"),
+            Self::Notifier(name) => write!(f, "notifier/{name}"),
             Self::Images => f.write_str("images"),
             Self::ProjectImages(project) => write!(f, "images/{project}"),
             Self::JoinTokens => f.write_str("join-tokens"),
@@ -201,6 +204,7 @@ impl State {
                 return hash(self.schedules_of(project, None).map(|it| (&it.name, version(&it.name))));
             }
             Resource::Storage(name) => self.storages.contains_key(name),
+            Resource::Notifier(name) => self.notifiers.contains_key(name),
             Resource::BackupTarget(name) => self.backup_targets.contains_key(name),
             Resource::Schedule(project, name) => self.schedule(project, name).is_some(),
             Resource::AddressPool(name) => self.address_pools.contains_key(name),

@@ -20,6 +20,7 @@ use crate::state::access::AccessCommand;
 use crate::state::address::AddressCommand;
 use crate::state::backup::BackupCommand;
 use crate::state::moves::MoveCommand;
+use crate::state::notify::NotifyCommand;
 use crate::state::{
     Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand, split_image_key,
 };
@@ -208,6 +209,10 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
             BackupCommand::Change { id, .. } => (Some(id.to_string()), String::new()),
             _ => return,
         },
+        Command::Notify(command) => match command.as_ref() {
+            NotifyCommand::Put(notifier, _) => (None, notifier.server.clone()),
+            _ => return,
+        },
         Command::Secret(secret) => {
             activity.project.clone_from(&secret.project);
             (Some(secret.name.clone()), String::new())
@@ -261,6 +266,7 @@ impl<'a> Witness<'a> {
                 | Action::ClusterBackUp
                 | Action::ClusterRestore
                 | Action::ConfigReload
+                | Action::NotifierTest
                 | Action::Other
         );
         Self { api, activity: Arc::new(Mutex::new(activity)), is_noted }

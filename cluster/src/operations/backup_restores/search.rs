@@ -90,7 +90,7 @@ impl Search<'_> {
             others.extend(newest.map(|backup| (cluster, backup.created_at_ms)));
         }
         let is_meant = |cluster: &str| {
-            request.existing != OnExisting::Replace
+            !matches!(request.existing, OnExisting::Replace | OnExisting::ReplaceLost)
                 && was_there_first(&self.api.consensus.replica().state(), cluster)
         };
         match others.as_slice() {

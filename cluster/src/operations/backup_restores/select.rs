@@ -178,6 +178,11 @@ pub(super) fn select(
     if request.existing == OnExisting::Keep {
         wanted.retain(|subject| holder(state, project, subject.kind, &subject.name).is_none());
     }
+    if request.existing == OnExisting::ReplaceLost {
+        wanted.retain(|subject| {
+            holder(state, project, subject.kind, &subject.name).is_none_or(|id| state.is_lost_for_good(id))
+        });
+    }
     selection.problems = leave_out_lost(&mut wanted, contents, request.salvage)?;
     let mut taken = Vec::new();
     for subject in wanted {
@@ -193,7 +198,7 @@ pub(super) fn select(
                 .notes
                 .push(format!("the volume {name} is empty, because it got its data after the backup began"));
         }
-        if replaces.is_some() && request.existing != OnExisting::Replace {
+        if replaces.is_some() && !matches!(request.existing, OnExisting::Replace | OnExisting::ReplaceLost) {
             taken.push(named(subject.kind, &name));
         }
         let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(|vm| vm.ran);

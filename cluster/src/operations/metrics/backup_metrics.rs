@@ -1,15 +1,11 @@
 //! Schedules, backups and their targets, for alerts. Backups are counted by project, because a series for
 //! each would grow without a bound.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use blixard_api::ProjectStr;
-use blixard_api::backup::BackupPhase;
+use std::collections::BTreeMap;
 
 use crate::operations::Api;
 use crate::operations::state_backups::{GoodAt, good_at_ms};
 use crate::state::State;
-use crate::state::backup::BackupRecord;
 use crate::state::schedule::ScheduleRecord;
 use crate::telemetry::sample::from_ms;
 use crate::telemetry::text::Text;
@@ -57,15 +53,19 @@ fn schedules(state: &State, now_ms: u64, text: &mut Text) {
 }
 
 fn backups(state: &State, text: &mut Text) {
-    let (mut damaged, mut with_failures) = (BTreeMap::new(), BTreeSet::new());
+    let (mut damaged, mut failed) = (BTreeMap::new(), BTreeMap::new());
     for backup in state.backups() {
         if backup.has_data() && backup.damage.is_some() {
             *damaged.entry(backup.project.as_str()).or_insert(0_u64) += 1;
         }
-        with_failures.extend(has_failed_on_request(backup).then_some(backup.project.borrowed()));
+        if backup.has_failed_on_request() {
+            failed.entry(backup.project.as_str()).or_insert(0_u64);
+        }
+    }
+    for backup in state.failed_backups() {
+        *failed.entry(backup.project.as_str()).or_default() += 1;
     }
     text.by_label("blixard_backups_damaged", "Backups in which a check has found damage", "project", damaged);
-    let failed = with_failures.into_iter().map(|project| (project.as_str(), failed_subjects(state, project)));
     let help = "Subjects whose newest ended backup was requested by a user, and has failed or is incomplete";
     text.by_label("blixard_backups_failed", help, "project", failed);
     let problems = state.backup_targets().map(|it| (it.name.as_str(), u8::from(it.problem.is_some())));
@@ -73,21 +73,4 @@ fn backups(state: &State, text: &mut Text) {
     text.by_label("blixard_backup_target_problem", help, "target", problems);
     let help = "1 if the cluster has a target for backups, and its recovery key was never fetched";
     text.single("blixard_backup_key_unfetched", help, u8::from(state.is_key_unfetched()));
-}
-
-/// The failures of a schedule have a series of their own.
-fn has_failed_on_request(backup: &BackupRecord) -> bool {
-    backup.schedule.is_none() && matches!(backup.phase, BackupPhase::Failed | BackupPhase::Incomplete)
-}
-
-fn failed_subjects(state: &State, project: &ProjectStr) -> usize {
-    let mut newest = BTreeMap::new();
-    let own = state.backups_of(project, None).filter(|it| it.is_own());
-    for backup in own.filter(|it| it.has_data() || has_failed_on_request(it)) {
-        let known = newest.entry(&backup.subject).or_insert(backup);
-        if known.created_at_ms <= backup.created_at_ms {
-            *known = backup;
-        }
-    }
-    newest.into_values().filter(|backup| has_failed_on_request(backup)).count()
 }

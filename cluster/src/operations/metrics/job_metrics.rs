@@ -1,7 +1,5 @@
 //! The results of single jobs, for alerts.
 
-use blixard_api::job::RunPhase;
-
 use crate::state::{JobRecord, State};
 use crate::telemetry::text::Text;
 
@@ -9,7 +7,7 @@ use crate::telemetry::text::Text;
 pub(super) fn write(state: &State, text: &mut Text) {
     let name = "blixard_job_failed";
     text.family(name, "1 for each job whose newest ended run has failed");
-    for job in state.jobs().filter(|job| has_failed(job)) {
+    for job in state.jobs().filter(|job| job.failed_run().is_some()) {
         text.sample(name, &labels(job), 1);
     }
     let name = "blixard_job_skipped_runs_total";
@@ -17,10 +15,6 @@ pub(super) fn write(state: &State, text: &mut Text) {
     for job in state.jobs().filter(|job| job.settings.schedule.is_some()) {
         text.sample(name, &labels(job), job.skipped);
     }
-}
-
-fn has_failed(job: &JobRecord) -> bool {
-    job.runs.iter().map(|run| run.run.phase).rfind(|phase| phase.has_ended()) == Some(RunPhase::Failed)
 }
 
 /// Prometheus itself sets the label `job`.

@@ -1,6 +1,7 @@
 //! Nodes: list, read, cordon, drain, declare down, remove, and what they offer to the scheduler.
 
 mod drain_plan;
+mod lost;
 mod policy;
 mod rebalance;
 mod removal;

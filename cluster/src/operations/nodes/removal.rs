@@ -108,6 +108,17 @@ async fn await_copies(
     }
 }
 
+/// Whether a node answers now, whatever its status is.
+pub(super) async fn answers(api: &Api, node: NodeId) -> bool {
+    Search { api, silent: BTreeSet::new() }.has(node, Digest::from_bytes([0; 32])).await.is_some()
+}
+
+/// The names of the images and kernels that no other node has than this silent one.
+pub(super) async fn only_there(api: &Api, node: NodeId) -> Vec<String> {
+    let Some(record) = api.consensus.replica().state().node(node).cloned() else { return Vec::new() };
+    names(&Search { api, silent: BTreeSet::from([node]) }.last_copies(&record, &mut Copies::new()).await)
+}
+
 /// The kept disks of a node. Returns `None` if it does not answer.
 async fn kept_disks(api: &Api, node: &NodeRecord) -> Option<Vec<String>> {
     if node.offer.status == NodeStatus::Down {
@@ -126,7 +137,7 @@ fn unknown_disks(node: &str, last: &[Named]) -> Failure {
         text = format!("{text}; no other node has {}", names(last).join(", "));
     }
     Failure::conflict(text)
-        .suggest(format!("start its host; or, if that is lost for good: blixard node rm --force {node}"))
+        .suggest(format!("start its host; or, if that is lost for good: blixard node rm --lost {node}"))
 }
 
 fn names(content: &[Named]) -> Vec<String> {

@@ -237,7 +237,7 @@ impl State {
     }
 
     /// A stopped VM needs no memory, and a cordon does not concern it. Its start checks the room.
-    fn may_stay(&self, vm: &VmRecord) -> Result<(), Refusal> {
+    pub(crate) fn may_stay(&self, vm: &VmRecord) -> Result<(), Refusal> {
         let node = self.view.node(vm.node).ok_or(Refusal::NoNode(vm.node))?;
         if self.view.neighbours(&scheduling::request(vm)).forbid(node.domains) {
             let why = Explanation::words(Reason::AntiAffinity, &vm.spec.placement);

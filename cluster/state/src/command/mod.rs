@@ -362,6 +362,10 @@ pub enum Command {
     Schedule(Box<crate::schedule::ScheduleCommand>),
     /// Changes how the state itself is backed up.
     StateBackup(Box<crate::state_backup::StateBackupCommand>),
+    /// Changes notifiers, or records problems for them.
+    Notify(Box<crate::notify::NotifyCommand>),
+    /// Begins or advances the removal of a lost node.
+    Loss(Box<crate::loss::LossCommand>),
     /// Changes storages, or where volumes are.
     Storage(Box<crate::storage::StorageCommand>),
     /// Begins, continues or ends a move to another node.

@@ -59,6 +59,8 @@ impl Command {
             Self::Schedule(command) => command.kind(),
             Self::StateBackup(command) => command.kind(),
             Self::Storage(command) => command.kind(),
+            Self::Notify(command) => command.kind(),
+            Self::Loss(command) => command.kind(),
             Self::Move(command) => command.kind(),
             Self::Standby(command) => command.kind(),
             Self::SetInactive { .. } => "set_inactive",
@@ -130,6 +132,7 @@ impl Command {
             Self::Job(command) => command.configures(state),
             Self::Backup(command) => command.configures(),
             Self::Storage(command) => command.configures(),
+            Self::Notify(command) => command.configures(),
             Self::Schedule(command) => match command.as_ref() {
                 ScheduleCommand::Put(new) => Some(Resource::Schedule(new.project.clone(), new.name.clone())),
                 ScheduleCommand::Change { project, name, change, .. } => matches!(
@@ -165,6 +168,7 @@ impl Command {
             | Self::Rollout(_)
             | Self::BackupRestore(_)
             | Self::StateBackup(_)
+            | Self::Loss(_)
             | Self::Move(_)
             | Self::Standby(_)
             | Self::SetInactive { .. }

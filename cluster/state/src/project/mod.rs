@@ -120,7 +120,7 @@ impl State {
             .chain(self.jobs().map(|job| &job.project))
             .chain(self.backups().map(|backup| &backup.project));
         let names = names.map(ProjectName::borrowed).chain(self.networks().map(|network| network.project()));
-        names.chain(self.projects()).filter(|name| !name.is_empty()).collect()
+        names.chain(self.projects()).filter(|name| !name.is_empty() && *name != crate::notify::SECRETS).collect()
     }
 
     /// Checks whether the project's quota allows another VM with this spec.

@@ -63,6 +63,9 @@ impl Record for SecretRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        if self.project == crate::notify::SECRETS {
+            return Vec::new();
+        }
         let mut secret = self.as_ref().clone();
         secret.sealed.data = String::new();
         vec![Item::Secret(Arc::new(secret))]

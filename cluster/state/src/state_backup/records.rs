@@ -40,6 +40,7 @@ pub enum Imported {
     Network(Arc<NetworkRecord>),
     Project(Arc<ProjectRecord>),
     Secret(Arc<SecretRecord>),
+    Notifier(crate::notify::Notifier),
     Token(Arc<ApiTokenRecord>),
     Policies(Arc<PoliciesRecord>),
     Service(Arc<ServiceRecord>),
@@ -96,6 +97,7 @@ impl State {
         all.extend(self.stated_storage(None).map(|name| Imported::DefaultStorage(name.to_owned())));
         all.extend(self.projects.values().cloned().map(Imported::Project));
         all.extend(self.secrets().cloned().map(Imported::Secret));
+        all.extend(self.notifiers().map(|it| Imported::Notifier(it.notifier.clone())));
         all.extend(self.api_tokens().cloned().map(Imported::Token));
         all.extend(self.policies.values().cloned().map(Imported::Policies));
         all.extend(self.services().cloned().map(Imported::Service));
@@ -157,6 +159,7 @@ impl State {
             Imported::Secret(it) if !self.secrets.contains_key(&it.key()) => {
                 self.import_secret(it);
             }
+            Imported::Notifier(it) if !self.notifiers.contains_key(&it.name) => self.put_notifier(it),
             Imported::Token(it) if !self.api_tokens.contains_key(&it.name) => {
                 self.import_api_token(it);
             }

@@ -204,7 +204,7 @@ impl State {
     }
 
     /// Like [`Self::has_room`], but the VM's old place does not count against its own anti-affinity.
-    fn has_room_to_move(&mut self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
+    pub(crate) fn has_room_to_move(&mut self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
         self.view.take(vm.node, vm.id);
         let checked = self.has_room(vm, node);
         scheduling::put(&mut self.view, vm);

@@ -137,6 +137,7 @@ impl State {
 impl State {
     /// Stores a VM whose name, node, nics, ports, mounts and size are those that the indexes have.
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
+        self.note_failover(&vm);
         self.forget_ended(&mut vm);
         self.forget_withdrawal(&mut vm);
         self.forget_inactive(&mut vm);

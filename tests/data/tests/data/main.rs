@@ -24,10 +24,12 @@ mod image_settings;
 mod images;
 mod jobs;
 mod kept;
+mod lost_hosts;
 mod mishaps;
 mod model;
 mod moves;
 mod networks;
+mod notify;
 mod older;
 mod pairs;
 mod projects;
@@ -83,9 +85,11 @@ const ALL: &[&[Case]] = &[
     images::ALL,
     jobs::ALL,
     kept::ALL,
+    lost_hosts::ALL,
     mishaps::ALL,
     model::ALL,
     networks::ALL,
+    notify::ALL,
     pairs::ALL,
     services::ALL,
     projects::ALL,
