@@ -180,7 +180,8 @@ async fn adopt_kept(
     if new.name.is_empty() {
         return Err(Failure::field("name", "required", "the node does not know the former name"));
     }
-    let moves = !volume.project.is_empty() && volume.project != new.project;
+    // An agent returns a diverged disk only after this request.
+    let moves = volume.diverged || (!volume.project.is_empty() && volume.project != new.project);
     if moves {
         // The disk must move before the plan lists the volume, or its agent would report a loss.
         api.catch_up().await?;
