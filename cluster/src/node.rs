@@ -34,7 +34,8 @@ use crate::background::resolvers::Looks;
 use crate::background::{
     addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, expiry,
     full_disk, heartbeats, job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves,
-    paths, replicas, reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, state_backups,
+    paths, replicas, reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, standbys,
+    state_backups,
     stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
@@ -274,6 +275,7 @@ async fn start<S: Storage>(
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         paths: Default::default(),
+        standbys: Default::default(),
         metrics: Metrics::new(&config.name, &config.agent)?,
         guard: Guard::default(),
         node_name: config.name.clone(),
@@ -315,7 +317,10 @@ async fn start<S: Storage>(
             membership_end.clone(),
         );
         let (for_moves, of_moves) = mpsc::channel(internal::WAITING_MAX);
-        let peers = peers.with_moves(for_moves);
+        let (for_standbys, of_standbys) = mpsc::channel(internal::WAITING_MAX);
+        let peers = peers.with_moves(for_moves).with_standbys(for_standbys);
+        driver.start("incoming cuts", |stop| standbys::receive(Arc::clone(&api), of_standbys, stop));
+        driver.start("standbys", |stop| standbys::follow(Arc::clone(&api), stop));
         driver.start("incoming moves", |stop| moves::receive(Arc::clone(&api), of_moves, stop));
         let of_members = internal::router(Arc::clone(&api));
         driver.start("requests of members", |stop| serve::serve(Members::new(members), of_members, stop));
@@ -338,6 +343,7 @@ async fn start<S: Storage>(
     driver.start("restores", |stop| backup_restores::run(Arc::clone(&api), stop));
     driver.start("outgoing moves", |stop| moves::send(Arc::clone(&api), stop));
     driver.start("silent moves", |stop| moves::watch(consensus.clone(), stop));
+    driver.start("standby nodes", |stop| crate::background::standby_nodes::run(consensus.clone(), stop));
     driver.start("schedules", |stop| schedules::run(Arc::clone(&api), stop));
     driver.start("state backups", |stop| state_backups::run(Arc::clone(&api), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));

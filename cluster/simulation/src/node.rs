@@ -159,6 +159,7 @@ impl Node {
             default_kernel: tokio::sync::Mutex::default(),
             join_look: tokio::sync::Mutex::default(),
             paths: Default::default(),
+            standbys: Default::default(),
             metrics,
             guard: operations::authz::Guard::default(),
             node_name: format!("n{node}"),

@@ -7,6 +7,8 @@
 //! * `backups`, `backup_restores`: save, check, delete and restore backups
 //! * `schedules`: the leader creates the backups and snapshots that are due, and removes expired ones
 //! * [`moves`]: sends and receives VMs and volumes; the leader fails the moves of silent nodes
+//! * `standbys`: sends cuts of disks to their standbys, stores those of others, and recovers them
+//! * `standby_nodes`: the leader chooses the nodes of standby copies
 //! * `state_backups`: backs up the state and its log
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * `mesh`: the leader gives the mesh its first settings
@@ -74,6 +76,8 @@ pub(crate) mod schedules;
 pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
 mod selection;
+pub(crate) mod standbys;
+pub(crate) mod standby_nodes;
 mod starts;
 pub(crate) mod state_backups;
 pub(crate) mod stored_values;

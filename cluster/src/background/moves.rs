@@ -23,6 +23,7 @@ pub(crate) async fn send(api: Shared, stop: CancellationToken) {
         consensus: api.consensus.clone(),
         agent: Arc::clone(&api.agent),
         local: Arc::clone(&api.local),
+        standbys: Arc::clone(&api.standbys),
         tuning: api.controls.tuning.clone(),
         folder: api.folder.clone(),
         turns: Arc::new(Semaphore::new(AT_ONCE)),
@@ -60,7 +61,8 @@ pub(crate) async fn receive(
     stop: CancellationToken,
 ) {
     let (agent, local) = (Arc::clone(&api.agent), Arc::clone(&api.local));
-    let (receiver, mut tasks) = (Receiver { consensus: api.consensus.clone(), agent, local }, JoinSet::new());
+    let (consensus, standbys) = (api.consensus.clone(), super::standbys::context_of(&api));
+    let (receiver, mut tasks) = (Receiver { consensus, agent, local, standbys }, JoinSet::new());
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.recv()).await {
         while tasks.try_join_next().is_some() {}
         tasks.spawn(receiver.clone().serve(connection));

@@ -42,6 +42,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 
 use blixard_agent_api::moves::{MoveReply, MoveRequest};
+use blixard_agent_api::standby::{Opened, StandbyRequest};
 use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
     AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, MemoryKey,
@@ -204,6 +205,10 @@ pub trait Agent: Send + Sync + 'static {
     fn move_request(&self, _id: MoveId, _request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
         std::future::ready(Err(AgentError::Confused)).boxed()
     }
+    /// Open disks for a standby.
+    fn standby(&self, _request: StandbyRequest) -> Asked<Opened> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
+    }
     /// Check the host.
     ///
     /// # Errors
@@ -337,6 +342,11 @@ impl Agent for AgentClient {
     fn move_request(&self, id: MoveId, request: MoveRequest) -> Asked<(MoveReply, Option<OwnedFd>)> {
         let agent = self.clone();
         blocking(move || agent.move_request(id, request))
+    }
+
+    fn standby(&self, request: StandbyRequest) -> Asked<Opened> {
+        let agent = self.clone();
+        blocking(move || agent.standby(request))
     }
 
     fn doctor(&self) -> Result<Vec<Finding>, AgentError> {

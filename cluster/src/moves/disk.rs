@@ -57,6 +57,10 @@ impl Disk {
         Ok(Self { reader: is_direct.then_some(reader), ..disk })
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Its size in bytes.
     ///
     /// # Errors
@@ -83,16 +87,16 @@ impl Disk {
     }
 
     /// Whether [`Self::data_from`] is quick. ZFS first flushes its whole pool if the file has changed.
-    pub(super) fn finds_data_quickly(&self) -> bool {
+    pub(crate) fn finds_data_quickly(&self) -> bool {
         fstatfs(&self.file).is_ok_and(|found| found.filesystem_type() != ZFS)
     }
 
     /// Offsets and lengths must be multiples of this.
-    pub(super) fn alignment(&self) -> u32 {
+    pub(crate) fn alignment(&self) -> u32 {
         if self.is_direct || self.reader.is_some() { 4096 } else { 1 }
     }
 
-    pub(super) fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn read(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(into, offset)
     }
 
@@ -115,13 +119,13 @@ impl Disk {
         self.read(into, offset).map(|()| self.evict((offset, into.len() as u64)))
     }
 
-    pub(super) fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let _turn = (!self.is_direct).then(|| ignore_poison(self.writing.lock()));
         self.file.write_all_at(bytes, offset)
     }
 
     /// Makes a range read as zeros, with a hole if possible.
-    pub(super) fn punch(&self, (offset, length): Range) -> io::Result<()> {
+    pub(crate) fn punch(&self, (offset, length): Range) -> io::Result<()> {
         let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         match fallocate(&self.file, mode, offset.cast_signed(), length.cast_signed()) {
             Err(Errno::EOPNOTSUPP) => self.write_zeros((offset, length)),
@@ -149,16 +153,16 @@ impl Disk {
         Ok(())
     }
 
-    pub(super) fn resize(&self, size: u64) -> io::Result<()> {
+    pub(crate) fn resize(&self, size: u64) -> io::Result<()> {
         self.file.set_len(size)
     }
 
-    pub(super) fn flush(&self) -> io::Result<()> {
+    pub(crate) fn flush(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
     /// Removes the clean pages of a range from the page cache. The length 0 reaches to the end.
-    pub(super) fn evict(&self, (offset, length): Range) {
+    pub(crate) fn evict(&self, (offset, length): Range) {
         if !self.is_direct {
             // The kernel evicts a huge page only if a request covers all of it.
             let begin = offset - offset % HUGE_PAGE as u64;

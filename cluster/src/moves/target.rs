@@ -32,6 +32,7 @@ pub struct Receiver {
     pub consensus: Consensus,
     pub agent: Arc<dyn Agent>,
     pub local: Arc<Local>,
+    pub standbys: crate::standbys::Context,
 }
 
 impl Receiver {
@@ -97,6 +98,20 @@ impl Receiver {
                 self.local.see(report);
                 let outcome = self.outcome(agent, instance).await;
                 send(&mut link, &outcome).await
+            }
+            Purpose::Copies { standby, token, cut } => {
+                confirm(&mut link, Ok(())).await?;
+                let from = record_of(&self.consensus, agent.id).ok_or(io::ErrorKind::NotFound)?.from;
+                let Some(_reserved) = self.standbys.reserve(standby, from, (token, cut)).await else {
+                    return send(&mut link, &Ok::<_, Failure>(false)).await;
+                };
+                let give = async || {
+                    let given = self.standbys.give(standby, agent.id).await;
+                    given.map_err(|error| agent.cannot("use its standby copy", error))
+                };
+                send(&mut link, &give().await.map(|_| true)).await?;
+                receive::<()>(&mut link).await?;
+                send(&mut link, &give().await).await
             }
             Purpose::Memory => {
                 let socket = agent.socket("start a VMM for the VM", MoveRequest::Receive).await;

@@ -65,6 +65,7 @@ pub(crate) mod secrets;
 mod server;
 mod services;
 mod shares;
+pub(crate) mod standbys;
 pub(crate) mod state_backups;
 mod stats;
 mod storages;
@@ -126,6 +127,8 @@ pub struct Api {
     pub join_look: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// The paths through the mesh.
     pub paths: crate::paths::Paths,
+    /// The ages of standby copies, and what their tasks share.
+    pub standbys: Arc<crate::standbys::Standbys>,
     /// Numbers for Prometheus.
     pub metrics: Metrics,
     /// What the checks of access rights share.

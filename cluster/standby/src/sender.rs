@@ -41,10 +41,10 @@ pub struct Made {
     pub held: Duration,
 }
 
-/// Sends disks to their standby. After an error it must be dropped.
+/// Sends disks to their standby. After an error it must be dropped, and the guest freed from its limit.
 pub struct Sender {
     link: Box<dyn Link>,
-    disks: Vec<(String, Arc<dyn Disk>)>,
+    disks: Vec<Arc<dyn Disk>>,
     there: State,
     /// Records that are not sent yet, after the first byte of their frame.
     frame: Vec<u8>,
@@ -54,13 +54,13 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Asks the standby what it has. `disks` have the names of their copies, in the standby's order.
+    /// Asks the standby what it has. `disks` are in the order of its copies.
     ///
     /// # Errors
     /// The link or the standby fails, or that has other disks.
-    pub fn new(mut link: Box<dyn Link>, disks: Vec<(String, Arc<dyn Disk>)>) -> io::Result<Self> {
+    pub fn new(mut link: Box<dyn Link>, disks: Vec<Arc<dyn Disk>>) -> io::Result<Self> {
         let Reply::State(there) = ask(&mut *link, &Request::State)? else { return Err(confused()) };
-        if !there.disks.iter().map(|(name, _)| name).eq(disks.iter().map(|(name, _)| name)) {
+        if there.disks.len() != disks.len() {
             return Err(invalid("the standby expects other disks"));
         }
         Ok(Self { link, disks, there, frame: vec![BYTES], unflushed: 0, last_pass: LAST_PASS.1, limit: None })
@@ -78,7 +78,7 @@ impl Sender {
     /// # Errors
     /// A disk, the link or the standby fails.
     pub fn compare(&mut self) -> io::Result<()> {
-        for (index, (_, disk)) in self.disks.clone().into_iter().enumerate() {
+        for (index, disk) in self.disks.clone().into_iter().enumerate() {
             // Beyond the end of a smaller disk the copy needs zeros, because the disk may grow.
             let size = nth(&self.there.disks, index)?.1;
             if size < disk.size()? {
@@ -136,8 +136,9 @@ impl Sender {
         if fits {
             self.read(&rest, |_| Ok(()))?;
         }
-        let sizes = self.disks.iter().map(|(name, disk)| Ok((name.clone(), disk.size()?)));
-        let disks = sizes.collect::<io::Result<_>>()?;
+        let sizes = self.there.disks.iter().zip(&self.disks);
+        let disks =
+            sizes.map(|((name, _), disk)| Ok((name.clone(), disk.size()?))).collect::<io::Result<_>>()?;
         let is_whole = guest.release()? && fits;
         let held = began.elapsed();
         self.send_frame(1)?;
@@ -189,11 +190,6 @@ impl Sender {
         Ok(())
     }
 
-    /// Whether the guest is slowed. Whoever drops this sender must then free it.
-    pub fn slows(&self) -> bool {
-        self.limit.is_some()
-    }
-
     fn send(&mut self, extents: &[Extent]) -> io::Result<()> {
         self.read(extents, |sender| sender.send_frame(PIECE).and_then(|()| sender.pace()))?;
         self.send_frame(1)
@@ -201,13 +197,13 @@ impl Sender {
 
     /// Adds ranges to the frame, and calls `between` after each piece.
     fn read(&mut self, extents: &[Extent], between: fn(&mut Self) -> io::Result<()>) -> io::Result<()> {
-        let sizes = self.disks.iter().map(|(_, disk)| disk.size()).collect::<io::Result<Vec<u64>>>()?;
+        let sizes = self.disks.iter().map(|disk| disk.size()).collect::<io::Result<Vec<u64>>>()?;
         let mut buffer = Vec::new();
         for extent in extents {
             let length = extent.length.min(nth(&sizes, extent.disk)?.saturating_sub(extent.offset));
             for (offset, length) in (Extent { length, ..*extent }).pieces(PIECE) {
                 buffer.resize(length, 0);
-                nth(&self.disks, extent.disk)?.1.read(&mut buffer, offset)?;
+                nth(&self.disks, extent.disk)?.read(&mut buffer, offset)?;
                 blocks::put(&mut self.frame, extent.disk, offset, &buffer)?;
                 between(self)?;
             }

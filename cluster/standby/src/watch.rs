@@ -32,6 +32,8 @@ pub struct Facts {
     pub bound: Duration,
     /// Whether a VMM writes to the disks.
     pub runs: bool,
+    /// No VMM can begin that knows nothing of the claim.
+    pub is_settled: bool,
     /// The claim with which that VMM is armed.
     pub armed: Option<u64>,
     /// When the oldest tracked write was made that the copy lacks.
@@ -72,19 +74,17 @@ impl Watch {
 
     /// Decides. A step that has failed is returned again.
     pub fn step(&mut self, facts: &Facts, now: Instant) -> Step {
-        let Facts { claim, is_current, bound, runs, armed, oldest, likeness } = *facts;
+        let Facts { claim, is_current, bound, runs, is_settled, armed, oldest, likeness } = *facts;
         // The other half is the time for the entry, so that a dead standby stalls no write.
         let due = oldest.map(|oldest| oldest + bound / 2);
-        // Disks at rest lose nothing more while they are compared.
-        let is_bad = due.is_some_and(|due| due <= now)
-            || likeness == Likeness::Missing
-            || (runs && likeness == Likeness::Differs);
+        let is_late = due.is_some_and(|due| due <= now);
+        let is_bad = is_late || matches!(likeness, Likeness::Missing | Likeness::Differs);
         let is_promised = is_current || self.proposed == Some(claim);
         if is_bad && (is_promised || armed == Some(claim)) {
-            self.not_before = Some(now + PROBATION);
+            self.not_before = is_late.then_some(now + PROBATION).or(self.not_before);
             return Step::Behind;
         }
-        if is_bad {
+        if is_late {
             self.failed(now);
         }
         // A VMM with a higher claim knows more than this replica of the log.
@@ -97,7 +97,7 @@ impl Watch {
         }
         self.not_before = self.not_before.filter(|until| *until > now);
         match likeness {
-            Likeness::Follows(cut) if !is_current && !is_bad && self.not_before.is_none() => {
+            Likeness::Follows(cut) if !is_current && !is_bad && is_settled && self.not_before.is_none() => {
                 if needs_arming {
                     return Step::Arm;
                 }

@@ -52,6 +52,7 @@ async fn services(folder: &Path) -> Shared {
         default_kernel: Default::default(),
         join_look: Default::default(),
         paths: Default::default(),
+        standbys: Default::default(),
         metrics: Metrics::new("one", &agent).unwrap(),
         guard: Default::default(),
         node_name: "one".into(),

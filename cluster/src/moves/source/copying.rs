@@ -14,6 +14,7 @@ use super::Source;
 use super::memory::Memory;
 use super::meter::STALL_TIME;
 use super::parts::{self, PartCopy};
+use super::standby::{Given, disk_of};
 use crate::moves::link::{Link, Purpose};
 use crate::moves::pacing::{Next, PAUSE_ACCEPTED, Pacing, ROUNDS_TIME_MAX, Round};
 use crate::moves::{Failure, READY_MAX};
@@ -48,15 +49,25 @@ impl Source {
     }
 
     /// Copies a group in which nothing runs.
-    pub(super) async fn copy_idle(&self, parts: &[Part], requests: &mut Link) -> Result<(), Failure> {
+    pub(super) async fn copy_idle(
+        &self,
+        parts: &[Part],
+        given: &Given,
+        requests: &mut Link,
+    ) -> Result<(), Failure> {
         self.step("prepared").await;
-        self.copy_parts(parts).await?;
+        self.copy_parts(parts, given).await?;
         self.step("disks").await;
         self.within(TARGET_MAX, self.target.ask(requests, &MoveRequest::Complete)).await
     }
 
     /// Copies a group with a guest that runs, and leaves the guest paused. Returns when the pause began.
-    pub(super) async fn copy_live(&self, parts: &[Part], requests: &mut Link) -> Result<Instant, Failure> {
+    pub(super) async fn copy_live(
+        &self,
+        parts: &[Part],
+        given: &Given,
+        requests: &mut Link,
+    ) -> Result<Instant, Failure> {
         let link = self.within(TARGET_MAX, self.target.open(Purpose::Memory)).await?;
         // From here on the VMM records writes, so the copy of the disks misses none.
         let socket = self.agent.socket("send the VM", MoveRequest::Send).await?;
@@ -67,7 +78,7 @@ impl Source {
         let mut changing = tokio::select! {
             biased;
             failure = memory.broken() => return Err(failure),
-            copied = self.copy_parts(parts) => copied?,
+            copied = self.copy_parts(parts, given) => copied?,
         };
         self.step("disks").await;
         self.rounds(&mut memory, &mut changing, requests).await?;
@@ -97,8 +108,8 @@ impl Source {
     }
 
     /// Copies all parts, one after the other. Returns those that still change.
-    async fn copy_parts(&self, parts: &[Part]) -> Result<Vec<PartCopy<'_>>, Failure> {
-        let mut changing = Vec::new();
+    async fn copy_parts(&self, parts: &[Part], given: &Given) -> Result<Vec<PartCopy<'_>>, Failure> {
+        let (mut changing, mut remainders) = (Vec::new(), self.remainders(given).await?);
         // Parts that change come last, so that the first round finds less that is outdated.
         let mut parts: Vec<(u32, Part)> = (0..).zip(parts.iter().copied()).collect();
         parts.sort_by_key(|(_, part)| part.changes != Changes::Never);
@@ -106,7 +117,8 @@ impl Source {
             if matches!(part.name, PartName::Shared(_)) {
                 self.copy_shared(index, part).await?;
             } else {
-                changing.extend(self.watched(PartCopy::first(self, index, part)).await?);
+                let remainder = disk_of(&part).and_then(|disk| remainders.remove(&disk));
+                changing.extend(self.watched(PartCopy::first(self, index, part, remainder)).await?);
             }
         }
         Ok(changing)

@@ -9,6 +9,7 @@ mod memory;
 mod meter;
 mod parts;
 mod shared;
+mod standby;
 mod timeline;
 
 use std::path::PathBuf;
@@ -58,6 +59,7 @@ pub struct Sender {
     pub consensus: Consensus,
     pub agent: Arc<dyn Agent>,
     pub local: Arc<Local>,
+    pub standbys: Arc<crate::standbys::Standbys>,
     pub tuning: Live,
     /// The state folder.
     pub folder: PathBuf,
@@ -81,6 +83,7 @@ struct Copied {
     requests: Link,
     /// When the pause of the live VM began.
     paused: Option<Instant>,
+    _given: standby::Given,
 }
 
 impl Sender {
@@ -129,13 +132,19 @@ impl Source {
         self.meter.note(|progress| progress.memory_total_bytes = self.memory_bytes());
         self.decide(MoveCommand::Progress { id: self.record.id, progress: self.meter.progress() }).await;
         let parts = manifest.parts.clone();
-        let mut requests = self.prepare(manifest).await?;
+        let (standbys, turns) = (self.standbys(&parts), &self.sender.turns);
+        // The preparation uses up a standby copy, so the VM keeps that while it waits.
+        let turn = if standbys.is_empty() { None } else { Some(turns.acquire().await) };
+        let (mut requests, given) = Box::pin(self.prepare_with(standbys, manifest)).await?;
         let mut outcome = self.watched(self.target.open(Purpose::Outcome)).await?;
         let copy = async {
-            let _turn = self.sender.turns.acquire().await;
+            let _turn = match turn {
+                Some(turn) => turn,
+                None => turns.acquire().await,
+            };
             let paused = match self.record.group.live {
-                Some(_) => Some(Box::pin(self.copy_live(&parts, &mut requests)).await?),
-                None => Box::pin(self.copy_idle(&parts, &mut requests)).await.map(|()| None)?,
+                Some(_) => Some(Box::pin(self.copy_live(&parts, &given, &mut requests)).await?),
+                None => Box::pin(self.copy_idle(&parts, &given, &mut requests)).await.map(|()| None)?,
             };
             self.step("loaded").await;
             Ok::<Option<Instant>, Failure>(paused)
@@ -152,7 +161,7 @@ impl Source {
                 never = self.report_progress() => match never {},
             }
         }?;
-        Ok((Copied { requests, paused }, outcome))
+        Ok((Copied { requests, paused, _given: given }, outcome))
     }
 
     /// Waits until the VMs have stopped. Fails a move that an earlier process has begun.
@@ -207,7 +216,7 @@ impl Source {
         }
     }
 
-    async fn hand_over(&self, Copied { requests, paused }: Copied, mut outcome: Link) {
+    async fn hand_over(&self, Copied { requests, paused, _given }: Copied, mut outcome: Link) {
         let id = self.record.id;
         let taken = async {
             self.target.answer::<()>(&mut outcome).await?;

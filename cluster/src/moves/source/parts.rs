@@ -32,8 +32,13 @@ pub(super) struct PartCopy<'a> {
 }
 
 impl<'a> PartCopy<'a> {
-    /// Copies all of a part. Returns it if it still changes.
-    pub async fn first(source: &'a Source, index: u32, part: Part) -> Result<Option<Self>, Failure> {
+    /// Copies all of a part, or only `remainder` if the target has the rest. Returns it if it still changes.
+    pub async fn first(
+        source: &'a Source,
+        index: u32,
+        part: Part,
+        remainder: Option<Vec<Range>>,
+    ) -> Result<Option<Self>, Failure> {
         let disk = open(source, index).await?;
         let is_log = part.changes == Changes::Log;
         let link = source.target.open(Purpose::Part { part: index, is_log }).await?;
@@ -42,6 +47,9 @@ impl<'a> PartCopy<'a> {
         let mut copy = Self { source, index, part, disk, client, log: LogCopy::default() };
         if is_log {
             copy.update_log().await?;
+        } else if let Some(ranges) = remainder {
+            source.meter.disk_total.fetch_sub(part.used_bytes, Ordering::Relaxed);
+            copy.send(ranges, Zeros::Punch).await?;
         } else {
             copy.used().await?;
         }

@@ -7,6 +7,7 @@ mod job_metrics;
 mod node_metrics;
 mod path_metrics;
 pub(crate) mod starts;
+mod standby_metrics;
 mod storage_metrics;
 pub(crate) mod vm_metrics;
 
@@ -139,6 +140,7 @@ fn write(api: &Api, text: &mut Text) {
     node_metrics::write(api, text);
     anomaly_metrics::write(api, text);
     backup_metrics::write(api, text);
+    standby_metrics::write(api, text);
     storage_metrics::write(api, text);
     path_metrics::write(api, text);
     vm_metrics::write(api, text);

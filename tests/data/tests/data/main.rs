@@ -47,6 +47,7 @@ mod services;
 mod sites;
 mod spread;
 mod stand_in;
+mod standby_cuts;
 mod state_backups;
 mod storages;
 mod texts;
@@ -105,6 +106,7 @@ const ALL: &[&[Case]] = &[
     sealed::ALL,
     sites::ALL,
     spread::ALL,
+    standby_cuts::ALL,
     state_backups::ALL,
     verbs::ALL,
     texts::ALL,

@@ -4,6 +4,7 @@ mod blocks;
 mod control;
 mod exec;
 mod files;
+mod ledger;
 mod migration;
 mod processor;
 mod standby;
@@ -24,6 +25,7 @@ use blixard_vmm_api::{ExitReason, VmConfig};
 use nix::sys::socket::accept;
 
 pub use files::VERSION_MARK;
+pub use ledger::{Entry, read_ledger};
 pub use processor::{print_processor, processor};
 
 struct Vm {
