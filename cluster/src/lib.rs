@@ -47,6 +47,7 @@ mod member_client;
 mod mesh;
 pub mod moves;
 pub mod node;
+mod notify;
 pub mod operations;
 mod paths;
 pub mod program;

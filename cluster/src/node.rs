@@ -33,10 +33,9 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, expiry,
-    full_disk, heartbeats, job_images, job_results, jobs, keep, link, membership, memory_keys, mesh, moves,
-    paths, replicas, reserve, resolvers, rollouts, schedules, secret_delivery, secret_keys, standbys,
-    state_backups,
-    stored_values, subnets, sweep, telemetry, upkeep,
+    full_disk, heartbeats, job_images, job_results, jobs, keep, link, lost_nodes, membership, memory_keys,
+    mesh, moves, notify, paths, replicas, reserve, resolvers, rollouts, schedules, secret_delivery,
+    secret_keys, standbys, state_backups, stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -341,6 +340,9 @@ async fn start<S: Storage>(
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
     driver.start("backups", |stop| backups::run(Arc::clone(&api), stop));
     driver.start("restores", |stop| backup_restores::run(Arc::clone(&api), stop));
+    driver.start("lost nodes", |stop| lost_nodes::run(Arc::clone(&api), stop));
+    driver.start("problems", |stop| notify::watch(Arc::clone(&api), stop));
+    driver.start("notifiers", |stop| notify::send(Arc::clone(&api), stop));
     driver.start("outgoing moves", |stop| moves::send(Arc::clone(&api), stop));
     driver.start("silent moves", |stop| moves::watch(consensus.clone(), stop));
     driver.start("standby nodes", |stop| crate::background::standby_nodes::run(consensus.clone(), stop));

@@ -11,6 +11,8 @@
 //! * `standby_nodes`: the leader chooses the nodes of standby copies
 //! * `state_backups`: backs up the state and its log
 //! * [`membership`]: the leader decides who is a member and who votes
+//! * `lost_nodes`: the leader brings back what a lost node had, and removes it
+//! * `notify`: the leader tells notifiers about problems
 //! * `mesh`: the leader gives the mesh its first settings
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * `expiry`: the leader removes or suspends VMs whose time to live has ended
@@ -62,11 +64,13 @@ pub(crate) mod keep;
 pub mod lease;
 pub mod lease_file;
 pub(crate) mod link;
+pub(crate) mod lost_nodes;
 pub mod membership;
 pub(crate) mod memory_keys;
 pub(crate) mod mesh;
 mod metric_export;
 pub mod moves;
+pub(crate) mod notify;
 pub(crate) mod paths;
 pub(crate) mod replicas;
 pub(crate) mod reserve;

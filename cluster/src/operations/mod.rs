@@ -46,6 +46,7 @@ mod mutate;
 pub(crate) mod names;
 mod networks;
 mod nodes;
+mod notifiers;
 pub mod options;
 mod outbound;
 mod paths;

@@ -77,6 +77,7 @@ fn filled() -> State {
         crate::backup_restore::tests::filling(),
         crate::schedule::tests::filling(),
         crate::state_backup::tests::filling(),
+        crate::notify::tests::filling(),
     ];
     // A backup needs a volume with data.
     let id = cluster.state.volume_named("default".into(), "data").unwrap().id;
@@ -90,6 +91,7 @@ fn filled() -> State {
     cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     crate::standby::tests::fill(&mut cluster.state);
     crate::moves::tests::fill(&mut cluster.state);
+    crate::loss::tests::fill(&mut cluster.state);
     cluster.state.begin_recovery(102, 1);
     cluster.state
 }
@@ -108,15 +110,15 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
     let standby = state.standbys().next().unwrap().id;
     let expected = format!(
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
-         api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
+         api-token/ci policies/ audit project/shop volume/{volume} secret//notifiers/ops secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
          version/image/img version/kernel/default version/api-token/ci version/address-pool/lan \
          version/service/default/web version/backup-target/nas version/schedule/default/nightly \
-         version/storage/ceph rollout/shop/web restore unheard/1 \
+         version/storage/ceph version/notifier/ops rollout/shop/web restore unheard/1 \
          difference/job/{job} kept/1/{kept} service/default/web address-pool/lan address/{ADDRESS} \
          holder/{ADDRESS} mesh peer/1 recovery-key backup-target/nas backup/{backup} \
          backup-restore/default/{restore} schedule/default/nightly state-backup storage/ceph move/{moved} \
-         standby/{standby}"
+         standby/{standby} notifier/ops incident/1 removal/2"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);
