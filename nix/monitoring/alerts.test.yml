@@ -288,6 +288,18 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardScheduleLate"}', value: 2}]
+  - name: BlixardStandbyBehind
+    interval: 1m
+    input_series:
+      - series: 'blixard_standby_current{job="blixard",instance="a",kind="vm",project="shop",name="db"}'
+        values: 1+0x2 0+0x2 1+0x14 0+0x19
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardStandbyBehind"}', value: 1}]
   - name: BlixardBackupFailed
     interval: 1m
     input_series:

@@ -176,6 +176,13 @@ groups:
         annotations:
           summary: 'The {{ $labels.kind }} schedule {{ $labels.project }}/{{ $labels.name }} is late'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardschedulelate
+      - alert: BlixardStandbyBehind
+        expr: max by (job, kind, project, name) (blixard_standby_current) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The standby copy of the {{ $labels.kind }} {{ $labels.project }}/{{ $labels.name }} is behind'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardstandbybehind
       - alert: BlixardBackupFailed
         expr: max by (job, project) (blixard_backups_failed) > 0
         labels: {severity: warning}

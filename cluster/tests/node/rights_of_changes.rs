@@ -225,6 +225,7 @@ fn volumes(roles: &mut Roles<'_>, agent: &SimAgent) {
         (Action::VolumeRestore, "POST P/volumes/data:restore", json!({"vm": "web"})),
         (Action::VmExport, "POST P/vms/web:export?format=digest", json!({})),
         (Action::VolumeGrow, "POST P/volumes/data:grow", json!({"size_mib": 32})),
+        (Action::VolumeUpdate, "POST P/volumes/data:standby", json!({"standby_ms": 0})),
         (Action::VolumeDelete, "DELETE P/volumes/data", NONE),
     ]);
 

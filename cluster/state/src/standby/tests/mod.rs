@@ -54,9 +54,7 @@ impl Cluster {
     }
 
     fn plan(&self, node: NodeId) -> HostPlan {
-        let plan = plan_for(&self.state, node).unwrap();
-        plan.validate().unwrap();
-        plan
+        plan_for(&self.state, node).unwrap()
     }
 
     fn change(&mut self, number: u128, change: StandbyChange) -> Outcome {

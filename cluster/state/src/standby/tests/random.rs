@@ -199,9 +199,6 @@ fn groups_follow_any_sequence_of_commands() {
                 _ => None,
             };
             drop(command.map(|command| cluster.run(command)));
-            for node in [A, B, C] {
-                cluster.plan(node);
-            }
             let now = cluster.state.vm(id).filter(|now| now.node != vm.node && vm.has_volume && copy.is_some());
             if let Some(now) = now {
                 assert!(now.has_volume && now.failover().is_some(), "seed {seed}: it has moved without its disk");

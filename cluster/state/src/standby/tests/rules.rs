@@ -74,7 +74,7 @@ fn a_copy_that_is_behind_needs_a_word_and_a_lost_host() {
     assert_eq!(cluster.change(1, RECOVERED), Err(StandbyRefusal::Changed.into()));
     assert!(!cluster.state.may_be_placed(&cluster.record(1)), "it never starts empty");
     assert!(cluster.change(1, Assign { node: C }).is_err(), "this is the last copy");
-    let removal = cluster.run(Command::Member(Box::new(MemberCommand::RemoveNode { node: B })));
+    let removal = cluster.run(Command::Member(Box::new(MemberCommand::Remove { node: B })));
     assert!(matches!(removal, Err(Refusal::Standby(StandbyRefusal::LastCopy { .. }))), "{removal:?}");
     cluster.change(1, Promote).unwrap();
     cluster.change(1, Recovered { cut: 3, at_ms: 1 }).unwrap();
@@ -254,7 +254,7 @@ fn the_node_of_a_copy_meets_the_constraints_and_is_replaced_when_it_leaves() {
     let mut cluster = protected();
     cluster.node(B, NodeChange::Drain { grace_ms: 0 });
     assert!(needs(&cluster, 0));
-    cluster.run(Command::Member(Box::new(MemberCommand::RemoveNode { node: B }))).unwrap();
+    cluster.run(Command::Member(Box::new(MemberCommand::Remove { node: B }))).unwrap();
     assert_eq!((cluster.copy(1).node, cluster.copy(1).state), (None, StandbyState::Behind));
 
     let mut cluster = protected();
@@ -274,7 +274,7 @@ fn a_planned_move_prefers_the_copy_takes_its_room_and_swaps_the_roles() {
     let group = cluster.state.group_with(Subject::Vm(id(1)), &[], false).unwrap();
     assert_eq!(cluster.state.targets(&group), [B, C]);
     let new = NewMove::new(move_id(9), "default".into(), Subject::Vm(id(1)), B);
-    cluster.run(Command::Move(MoveCommand::Begin(new.into()))).unwrap();
+    cluster.run(Command::Move(MoveCommand::Begin(new))).unwrap();
     cluster.run(Command::Move(MoveCommand::HandOver { id: move_id(9) })).unwrap();
     let copy = cluster.copy(1);
     assert_eq!((copy.source, copy.node, copy.state), (B, Some(A), StandbyState::Behind));

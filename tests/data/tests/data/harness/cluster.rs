@@ -155,6 +155,8 @@ impl Cluster {
             .map_or(String::new(), |program| format!("--virtiofsd {}", program.display()));
         let has_address = !Path::new(&format!("{at}/no-address")).exists();
         let address = if has_address { format!("--address 127.0.0.1:744{host}") } else { String::new() };
+        let has_group = Path::new(&format!("{at}/own-group")).exists();
+        let group = if has_group { format!("setpriv --keep-groups --regid 744{host}") } else { String::new() };
         let command = match service {
             "netd" => format!("nsenter --net={at}/net blixard-netd --socket {at}/run/netd.sock"),
             "agent" => format!(
@@ -163,7 +165,7 @@ impl Cluster {
                 first_uid(host)
             ),
             "node" => format!(
-                "env BLIXARD_NODE_SMALL_DEFAULTS=true \
+                "{group} env BLIXARD_NODE_SMALL_DEFAULTS=true \
                 blixard-node --state {at}/node --agent {at}/run/agent.sock --socket {at}/api.sock --init {FOLDER}/init \
                 --name n{host} {address} --resolver 192.0.2.53 {}",
                 self.node_options
@@ -230,6 +232,20 @@ impl Cluster {
         }
         drop(ended);
         hosts.iter().for_each(|host| self.kill_vmms(*host));
+    }
+
+    /// Drops all packets between this host's node and the others. All have the same address, so the node must
+    /// have started with a file `own-group` in the host's folder, which marks its sockets.
+    pub fn cut_off(&self, host: u32) {
+        let rules = format!("meta skgid 744{host} drop; tcp dport 744{host} drop");
+        self.good(format!(
+            "test -e {host}/own-group
+            nft 'table inet cut {{ chain out {{ type filter hook output priority 0; {rules}; }}; }}'"
+        ));
+    }
+
+    pub fn reconnect(&self) {
+        self.good("nft delete table inet cut");
     }
 
     pub fn kill_vmms(&self, host: u32) {

@@ -36,6 +36,8 @@ pub struct Vm {
     pub is_adopted: bool,
     /// It may lose its disk with its host.
     pub is_disposable: bool,
+    /// It must have a standby copy.
+    pub has_standby: bool,
     pub is_running: bool,
     pub disk: Disk,
     /// The image from an update. Until the next start, copies of the disk have the earlier one.
@@ -122,6 +124,13 @@ impl Vm {
     pub fn fail_over_to(&mut self, host: u32) {
         self.move_to(host);
         (self.disk.word, self.snapshot) = (EMPTY.into(), None);
+    }
+
+    /// Only its snapshots stay on the lost host.
+    pub fn fail_over_with_copy(&mut self, host: u32) {
+        self.move_to(host);
+        self.snapshot = None;
+        self.volume.iter_mut().for_each(|volume| volume.snapshot = None);
     }
 
     /// Only its kept disk stays on the old host.

@@ -21,8 +21,13 @@ pub const PREFIX: &str = "model::seed_";
 const COMMANDS_PER_SEED: usize = 24;
 /// The size of the file system of each agent.
 const HOST_DISK: &str = "16G";
+/// The lease that `form` sets.
+const LEASE_MS: u64 = 60_000;
 
-pub const ALL: &[Case] = &[case!(0, no_word_is_lost_with_a_host_or_on_a_full_disk)];
+pub const ALL: &[Case] = &[
+    case!(0, no_word_is_lost_with_a_host_or_on_a_full_disk),
+    case!(0, standbys_keep_the_words_through_partitions_and_power_failures).long(),
+];
 
 /// A test for each seed of `DATA_SEEDS`.
 pub fn trials() -> impl Iterator<Item = Trial> {
@@ -62,12 +67,20 @@ fn no_word_is_lost_with_a_host_or_on_a_full_disk(_: &Cluster) {
     world.check_all();
 }
 
+fn standbys_keep_the_words_through_partitions_and_power_failures(_: &Cluster) {
+    let cluster = form();
+    let mut world = World::new(&cluster, 0);
+    commands::troubles_of_standbys(&mut world);
+    world.check_all();
+}
+
 fn form() -> Cluster {
     // The model decides which hosts are lost. With a short lease, a busy machine would.
     let cluster = Cluster::new("--election-timeout 1000 --lease 60000");
     cluster.good(format!(
         "for host in 1 2 3; do mkdir -p $host/agent; mount -t tmpfs -o size={HOST_DISK},mode=700 none $host/agent; done"
     ));
+    cluster.good("touch 1/own-group 2/own-group 3/own-group");
     Cluster::share_reserve(3);
     cluster.form(3);
     cluster

@@ -7,11 +7,12 @@ mod hosts;
 mod jobs;
 mod outages;
 mod schedules;
+mod standbys;
 mod vms;
 
 use std::iter;
 
-use super::expected::PROJECTS;
+use super::expected::{EMPTY, PROJECTS, Volume};
 use super::world::World;
 
 /// Returns `None`, and changes nothing, if the model has nothing for it to act on.
@@ -52,6 +53,9 @@ const ALL: &[(Command, usize)] = &[
     (outages::long_absence, 4),
     (outages::lost_majority, 1),
     (outages::full_disk, 3),
+    (standbys::protect, 6),
+    (standbys::short_partition, 2),
+    (standbys::long_partition, 1),
     (schedules::become_due, 1),
     (backups::back_up, 2),
     (backups::restore, 3),
@@ -79,6 +83,19 @@ pub fn troubles(world: &mut World) {
     let disposable = vms::create(world, PROJECTS[1], None, true);
     outages::lose_host_of(world, &disposable);
     outages::lost_majority(world);
+}
+
+/// The same for a VM with a standby.
+pub fn troubles_of_standbys(world: &mut World) {
+    let volume = Volume { name: "data".into(), word: EMPTY.into(), snapshot: None };
+    let vm = vms::create(world, PROJECTS[1], Some(volume), false);
+    standbys::protect(world).unwrap();
+    standbys::short_partition(world).unwrap();
+    copies::snapshot(world).and_then(|()| copies::restore(world)).unwrap();
+    outages::lose_host_of(world, &vm);
+    vms::start(world);
+    hosts::migrate(world).unwrap();
+    standbys::long_partition(world).unwrap();
 }
 
 pub fn any(world: &mut World) {

@@ -1,6 +1,9 @@
 //! Hosts that go away, and disks that fill up.
 
-use super::{hosts, schedules};
+use std::thread;
+use std::time::Duration;
+
+use super::{hosts, schedules, standbys};
 use crate::harness::{User, stays, until};
 use crate::model::expected::Vm;
 use crate::model::world::World;
@@ -24,13 +27,27 @@ pub fn long_absence(w: &mut World) -> Option<()> {
     Some(())
 }
 
-/// The host of this VM counts as down, and a schedule continues to back the VM up meanwhile.
+/// How a host is lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Way {
+    Power,
+    Partition,
+}
+
 pub fn lose_host_of(w: &mut World, name: &str) {
+    lose_host(w, name, Way::Power);
+}
+
+/// The host of this VM counts as down, and a schedule continues to back the VM up meanwhile.
+pub fn lose_host(w: &mut World, name: &str, way: Way) {
     let (c, subject) = (w.cluster, w.model.vms[name].clone());
     let host = subject.host.unwrap();
     let other = c.on(host % 3 + 1);
     sync_guests(w, &[host]);
-    let nightly = schedules::can_back_up(&subject).then(|| schedules::Nightly::begin(w, &subject));
+    let copied = standbys::with_whole_copies(w, host);
+    let has_copy = |vm: &Vm| copied.iter().any(|it| it.name == vm.name);
+    let waits = !has_copy(&subject) && schedules::can_back_up(&subject);
+    let nightly = waits.then(|| schedules::Nightly::begin(w, &subject));
     let before = hosts::Before::of(w, &[host]);
     // A restored cluster lets some disposable VMs wait.
     let leaves = |vm: &Vm| {
@@ -38,11 +55,19 @@ pub fn lose_host_of(w: &mut World, name: &str) {
         vm.is_disposable && vm.is_running && placement["on_node_loss"] != "wait"
     };
     let (leaving, staying): (Vec<_>, Vec<_>) =
-        w.model.vms(|vm| vm.host == Some(host)).into_iter().partition(leaves);
+        w.model.vms(|vm| vm.host == Some(host) && !has_copy(vm)).into_iter().partition(leaves);
 
-    c.power_off(&[host]);
+    match way {
+        Way::Power => c.power_off(&[host]),
+        Way::Partition => c.cut_off(host),
+    }
     expect_unknown(&other, &w.model.vms(|_| true), host);
+    if way == Way::Partition {
+        // An operator must not vouch for a host whose guests still run.
+        thread::sleep(Duration::from_millis(crate::model::LEASE_MS));
+    }
     other.declare_down(host);
+    standbys::follow_failover(w, &other, &copied);
     for mut vm in leaving {
         let user = other.in_project(vm.project);
         until(&format!("{} runs elsewhere", vm.name), || {
@@ -60,8 +85,15 @@ pub fn lose_host_of(w: &mut World, name: &str) {
         nightly.run_twice(&other);
     }
 
-    before.boot(w);
-    w.expect_unchanged(|vm| vm.is_disposable);
+    if way == Way::Power {
+        before.boot(w);
+    } else {
+        c.reconnect();
+        c.until_formed(3);
+        w.expect_unchanged(|vm| vm.host == Some(host));
+    }
+    standbys::expect_diverged(w, host, &copied);
+    w.expect_unchanged(|vm| vm.is_disposable || has_copy(vm));
     if let Some(nightly) = nightly {
         nightly.end(w);
     }
