@@ -4,6 +4,7 @@ use blixard_api::endpoint::body::Empty;
 use blixard_api::notify::{Message, NotifierView, PutNotifier};
 use blixard_api::secret::VALUE_BYTES_MAX;
 use blixard_api::{Page, check_name, endpoint};
+use http::StatusCode;
 
 use super::options::{Freshness, Listing};
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
@@ -19,10 +20,6 @@ fn view(state: &State, record: &NotifierRecord) -> NotifierView {
 
 fn resource(cx: &Context) -> Resource {
     Resource::Notifier(cx.name.clone())
-}
-
-fn answer(cx: &Context, state: &State) -> Replied<NotifierView> {
-    Ok(conditions::read_answer(state, &resource(cx), view(state, state.notifier(&cx.name)?)))
 }
 
 impl Api {
@@ -58,7 +55,10 @@ impl Operation for endpoint::GetNotifier {
 
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<NotifierView> {
         cx.api.at_least(freshness).await?;
-        cx.api.find_newest_in(|state| answer(cx, state)).await
+        let read = |state: &State| -> Replied<NotifierView> {
+            Ok(conditions::read_answer(state, &resource(cx), view(state, state.notifier(&cx.name)?)))
+        };
+        cx.api.find_newest_in(read).await
     }
 }
 
@@ -84,8 +84,10 @@ impl Operation for endpoint::PutNotifier {
         let sealed = sealed.ok_or_else(|| Failure::internal("cannot encrypt the URL of the notifier"))?;
         let command =
             NotifyCommand::Put(Notifier { name: name.clone(), kind, server, to: settings.to }, sealed);
-        api.propose(key, cx.guarded(resource(cx), command.into())?).await?;
-        answer(cx, &api.consensus.replica().state())
+        let (revision, _) = api.propose(key, cx.guarded(resource(cx), command.into())?).await?;
+        let state = api.consensus.replica().state();
+        let view = view(&state, state.notifier(name)?);
+        Ok(conditions::change_answer(&state, &resource(cx), StatusCode::OK, revision, view))
     }
 }
 

@@ -37,7 +37,22 @@ const NOT_HERE: &[&str] = &[
     "POST /v1/cluster:init",
     "POST /v1/cluster:join",
     "POST /v1/node:join",
+    // It needs a dead host, as `tests/data` has.
+    "POST /v1/nodes/two:remove-lost",
 ];
+
+/// The URL of a server that accepts one message.
+pub fn webhook() -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.peek(&mut [0]).unwrap();
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+        std::io::copy(&mut stream, &mut std::io::sink()).ok();
+    });
+    url
+}
 
 /// Whether a route needs the program for targets. These have a test of their own.
 fn is_of_backups(route: &str) -> bool {
@@ -102,7 +117,7 @@ impl Changes<'_> {
         let first = ask(&headers);
         assert!(first.status < 300, "{request}: {}", first.text());
         let others = [":fork", ":tag", ":kernel", "data:restore", ":rotate-secret-key", ":transfer-leader"];
-        let mut others = others.iter().chain(&[":hold", ":migrate", ":back-up", "cluster:restore"]);
+        let mut others = others.iter().chain(&[":hold", ":migrate", ":back-up", "cluster:restore", ":test"]);
         let is_about_another = resource == KEPT || others.any(|end| path.ends_with(*end));
         // The rotation of the authority continues by itself.
         if LISTS.contains(&resource) {
@@ -314,6 +329,9 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("PUT /v1/policies/p", policy, "/v1/policies/p"),
         ("DELETE /v1/policies/p", none(), "/v1/policies/p"),
         ("POST /v1/images:prune", json!({"all": true}), "/v1/images"),
+        ("PUT /v1/notifiers/ops", json!({"url": webhook()}), "/v1/notifiers/ops"),
+        ("POST /v1/notifiers/ops:test", none(), "/v1/notifiers/ops"),
+        ("DELETE /v1/notifiers/ops", none(), "/v1/notifiers/ops"),
         ("POST /v1/tokens", json!({"name": "ci", "allow_unlimited": true}), "/v1/tokens/ci"),
         ("POST /v1/tokens/ci:resume", none(), "/v1/tokens/ci"),
         ("DELETE /v1/tokens/ci", none(), "/v1/tokens/ci"),

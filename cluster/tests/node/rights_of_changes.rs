@@ -6,7 +6,7 @@ use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::changes::{full, has_backup_program, import_data, until_complete};
+use crate::changes::{full, has_backup_program, import_data, until_complete, webhook};
 use crate::common::port::{Port, token};
 use crate::common::registry::Registry;
 use crate::common::three::{founder, founder_with_agent, founder_with_agent_and, join_token, joined};
@@ -346,6 +346,10 @@ fn nodes_and_cluster(roles: &mut Roles<'_>) {
     let _two = joined("two", &join_token(roles.node));
     roles.all(&[
         (Action::ConfigReload, "POST /v1/config:reload", NONE),
+        (Action::NotifierPut, "PUT /v1/notifiers/ops", json!({"url": webhook()})),
+        (Action::NotifierList, "GET /v1/notifiers", NONE),
+        (Action::NotifierTest, "POST /v1/notifiers/ops:test", NONE),
+        (Action::NotifierDelete, "DELETE /v1/notifiers/ops", NONE),
         (Action::NodeCordon, "POST /v1/nodes/two:cordon", NONE),
         (Action::NodeDrain, "POST /v1/nodes/two:drain", NONE),
         (Action::NodeUncordon, "POST /v1/nodes/two:uncordon", NONE),

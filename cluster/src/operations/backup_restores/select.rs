@@ -275,6 +275,9 @@ pub(super) fn configuration(
         (vm.spec.clone(), vm.attachments.clone(), vm.addresses.clone());
     storages::configure((state, project), (&mut spec, &attachments), item, notes);
     let awaits_start = request.copy_as.is_none() && owners::give_back(state, (item, vm), &mut spec, notes);
+    if request.existing == OnExisting::ReplaceLost {
+        spec.placement.constraints.retain(|constraint| !state.names_lost_node(constraint));
+    }
     if let Some(copy) = &request.copy_as {
         owners::make_copy(&mut spec, notes);
         spec.placement.anti_affinity.clear();

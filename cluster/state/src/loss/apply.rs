@@ -2,7 +2,10 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use blixard_api::application::APP_LABEL;
+use blixard_api::placement::{Condition, Constraint};
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, VolumeId};
 
@@ -122,6 +125,7 @@ impl State {
                 }
                 record.promoted.insert(*id);
             }
+            RemovalChange::Unpin(id) if is_vouched => self.unpin(record, *id)?,
             RemovalChange::Rehome(id, to) if is_vouched => self.rehome(record.node, *id, *to, now_ms)?,
             RemovalChange::Forget(ids) if is_vouched => self.forget_lost(record, ids, now_ms)?,
             RemovalChange::Restored(id, problem) => {
@@ -140,6 +144,29 @@ impl State {
             }
             _ => return Err(LossRefusal::Changed.into()),
         }
+        Ok(())
+    }
+
+    /// Without the mesh, the VMs of an application reach each other only on one node.
+    fn unpin(&mut self, record: &mut RemovalRecord, id: VmId) -> Result<(), Refusal> {
+        let vm = self.vm(id).filter(|vm| vm.node == record.node).cloned().ok_or(LossRefusal::Changed)?;
+        let application = vm.spec.labels.get(APP_LABEL).filter(|it| !self.spreads(&vm.project, it));
+        let sibling = self.vms_of(&vm.project, None).find(|other| {
+            application.is_some()
+                && other.spec.labels.get(APP_LABEL) == application
+                && self.node(other.node).is_some_and(|node| node.works())
+        });
+        let mut constraints = vm.spec.placement.constraints.clone();
+        constraints.retain(|it| !self.names_lost_node(it));
+        let beside = sibling.map(|sibling| Condition::Equal(self.node_name(sibling.node)));
+        constraints.extend(beside.map(|is| Constraint { key: "node".into(), is }));
+        self.rewrite_vm(id, |vm| {
+            Arc::make_mut(&mut vm.spec).placement.constraints = constraints;
+            vm.generation = vm.generation.saturating_add(1);
+        });
+        record
+            .notes
+            .push(format!("the VM {}/{} no longer requires the node {}", vm.project, vm.name, record.name));
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blixard_api::backup::BackupSubject;
+use blixard_api::placement::{Condition, Constraint};
 use blixard_api::{BackupId, ProjectName, StandbyId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -131,6 +132,8 @@ pub enum RemovalChange {
     Vouch,
     /// Uses a copy that is behind.
     Promote(StandbyId),
+    /// Frees a VM from a constraint that names the node.
+    Unpin(VmId),
     /// Gives another node a VM that has no data to take along.
     Rehome(VmId, NodeId),
     /// Removes these VMs and volumes of the node.
@@ -176,6 +179,12 @@ impl State {
         let volume = self.volume(VolumeId::from_untyped(id)).filter(|volume| volume.storage.is_none());
         let node = self.vm(id).filter(|vm| !vm.is_portable()).map(|vm| vm.node).or_else(|| volume?.node);
         node.and_then(|node| self.node(node)).is_some_and(|node| node.offer.vouched)
+    }
+
+    /// Whether a constraint allows only a node that an operator has declared down.
+    pub fn names_lost_node(&self, constraint: &Constraint) -> bool {
+        let Condition::Equal(name) = &constraint.is else { return false };
+        constraint.key == "node" && self.node_named(name).is_some_and(|node| node.offer.vouched)
     }
 
     /// The removals that have not ended.

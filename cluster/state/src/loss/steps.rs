@@ -101,6 +101,10 @@ impl State {
             return has_node.then(|| record.command(RemovalChange::Promote(copy.id)));
         }
         let vm = self.vm(exposed.id).filter(|_| !exposed.needs_decision())?;
+        if vm.spec.placement.constraints.iter().any(|it| self.names_lost_node(it)) {
+            // It may have to follow a VM that is being restored.
+            return record.restores.is_empty().then(|| record.command(RemovalChange::Unpin(vm.id)));
+        }
         // The leader places these anyway, and may preempt other VMs for them.
         if self.may_be_placed(vm) && vm.desired == Desired::Running {
             return None;

@@ -12,7 +12,7 @@ pub const ALL: &[Case] = &[
     case!(3, copies_come_back_and_one_that_is_behind_only_with_the_command).long(),
 ];
 
-/// Runs VMs on host 3 that nothing binds to it.
+/// Runs VMs on host 3.
 fn run_on_third(c: &Cluster, vms: &[&str]) {
     c.good("blixard node cordon n1 n2");
     vms.iter().for_each(|words| c.run(words));
@@ -40,10 +40,10 @@ fn a_lost_host_is_removed_without_its_client_and_its_first_leader(c: &Cluster) {
     run_on_third(
         c,
         &[
-            "--name db -v data:/data:size=64M img serve",
+            "--name db --constraint node=n3 -v data:/data:size=64M img serve",
             "--name bare -v files:/files:size=64M -v scratch:/scratch:size=64M img serve",
             "--name mail -v spool:/spool:size=64M img serve",
-            "--name web --on-node-loss restart img serve",
+            "--name web --constraint node=n3 --on-node-loss restart img serve",
             "--name idle --on-node-loss restart img serve",
         ],
     );
