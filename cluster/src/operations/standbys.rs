@@ -220,6 +220,7 @@ impl From<StandbyRefusal> for Failure {
         let failure = Self::conflict(refusal.to_string());
         match refusal {
             StandbyRefusal::SourceNotLost(_) => failure.suggest("blixard node ls shows when it is down"),
+            StandbyRefusal::Busy { vm, .. } => failure.suggest(format!("stop {vm}, or use --standby off")),
             StandbyRefusal::Incomplete => failure.suggest("wait for its host, or restore a backup"),
             StandbyRefusal::LastCopy { source_node, .. } => {
                 failure.suggest(format!("wait for it, or give it up: blixard node rm --lost {source_node}"))

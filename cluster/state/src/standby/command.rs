@@ -96,6 +96,14 @@ pub enum StandbyRefusal {
     /// Some data of the group could not be in a cut.
     #[error("a standby copy is not possible, because {0}")]
     Impossible(String),
+    /// One VMM makes the cuts of a copy.
+    #[error("the volume {volume:?} shares a standby copy with the VM {vm:?}, and only one VM of a copy can run")]
+    Busy {
+        /// The volume.
+        volume: String,
+        /// The VM that runs.
+        vm: String,
+    },
     /// Data on a storage shares no instant with a copy.
     #[error("data with a standby copy cannot move to a storage; turn the copy off first (--standby off)")]
     Storage,

@@ -222,6 +222,15 @@ impl State {
         self.check_beside_kept(&volume.project, more(old).saturating_add(more(copied)))
     }
 
+    /// Checks that no other VM runs with the copy of a volume.
+    pub(crate) fn check_standby_free(&self, vm: VmId, volume: &VolumeRecord) -> Result<(), StandbyRefusal> {
+        let other = self.standby_of(volume.id.untyped()).and_then(|record| self.vm(record.vm?));
+        match other.filter(|other| other.id != vm && other.holds_volumes()) {
+            Some(other) => Err(StandbyRefusal::Busy { volume: volume.name.clone(), vm: other.name.clone() }),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that a VM or volume may go to a storage.
     pub(crate) fn check_no_standby(&self, id: VmId) -> Result<(), StandbyRefusal> {
         let wants_one = self.standby_group(id).is_some_and(|group| group.bound_ms().is_some());

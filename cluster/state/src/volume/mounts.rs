@@ -177,12 +177,11 @@ impl State {
                 .users_of(project, &mount.volume)
                 .filter(|user| user.id != vm && user.holds_volumes() && !is_fenced(user))
                 .find(|user| mount.writes() || writes(user));
-            // One VMM makes the cuts of a standby copy.
-            let cutter = volume.and_then(|it| self.standby_of(it.id.untyped())?.vm).filter(|it| *it != vm);
-            if let Some(holder) = holder.or_else(|| self.vm(cutter?).filter(|it| it.holds_volumes())) {
+            if let Some(holder) = holder {
                 let (volume, vm) = (mount.volume.clone(), holder.name.clone());
                 return Err(VolumeRefusal::InUse { volume, vm }.into());
             }
+            volume.map_or(Ok(()), |volume| self.check_standby_free(vm, volume))?;
         }
         Ok(())
     }

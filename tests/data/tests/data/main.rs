@@ -48,6 +48,7 @@ mod sites;
 mod spread;
 mod stand_in;
 mod standby_cuts;
+mod standby_settings;
 mod state_backups;
 mod storages;
 mod texts;
@@ -107,6 +108,7 @@ const ALL: &[&[Case]] = &[
     sites::ALL,
     spread::ALL,
     standby_cuts::ALL,
+    standby_settings::ALL,
     state_backups::ALL,
     verbs::ALL,
     texts::ALL,
