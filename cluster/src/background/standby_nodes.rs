@@ -19,7 +19,8 @@ pub(crate) async fn run(consensus: Consensus, stop: CancellationToken) {
 
 /// `turn` moves on, so that copies for which no node has room do not keep others waiting.
 fn assignments(state: &State, now_ms: u64, turn: &mut usize) -> Vec<Command> {
-    let mut due: Vec<_> = state.standbys().filter(|record| state.needs_standby_node(record, now_ms)).collect();
+    let mut due: Vec<_> =
+        state.standbys().filter(|record| state.needs_standby_node(record, now_ms)).collect();
     *turn = turn.wrapping_add(SEARCHES_MAX).checked_rem(due.len()).unwrap_or(0);
     due.rotate_left(*turn);
     let assigned = due.into_iter().take(SEARCHES_MAX).filter_map(|record| {

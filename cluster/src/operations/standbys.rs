@@ -78,7 +78,10 @@ pub(super) fn fill_volume(state: &State, new: &mut NewVolume) {
 
 impl Api {
     /// The views of copies with their ages, as far as their nodes tell those.
-    pub(crate) async fn standby_views(&self, records: &[Arc<StandbyRecord>]) -> BTreeMap<StandbyId, StandbyView> {
+    pub(crate) async fn standby_views(
+        &self,
+        records: &[Arc<StandbyRecord>],
+    ) -> BTreeMap<StandbyId, StandbyView> {
         let nodes: BTreeSet<NodeId> = {
             let state = self.consensus.replica().state();
             let is_up = |node: &NodeId| state.node(*node).is_some_and(|it| it.offer.status == NodeStatus::Up);
@@ -128,7 +131,8 @@ impl Api {
         check_bound(bound_ms).map_err(|form| Failure::field(field, "out_of_range", form))?;
         let voters = self.consensus.voter_ids().len();
         if voters < VOTERS_MIN {
-            let text = format!("a standby copy needs {VOTERS_MIN} voting nodes, and the cluster has {voters}");
+            let text =
+                format!("a standby copy needs {VOTERS_MIN} voting nodes, and the cluster has {voters}");
             return Err(Failure::conflict(text).suggest("add hosts, or use backups: blixard schedule create"));
         }
         Ok(())
@@ -199,18 +203,23 @@ pub(super) async fn promote(cx: &Context) -> Result<(), Failure> {
     if cx.if_generation()?.is_some_and(|wanted| wanted != vm.generation) {
         return Err(crate::state::Refusal::Generation { now: vm.generation }.into());
     }
-    let has_failed_over = vm.failover().is_some_and(|it| api.consensus.replica().state().is_node_lost(it.from));
+    let has_failed_over =
+        vm.failover().is_some_and(|it| api.consensus.replica().state().is_node_lost(it.from));
     // An earlier attempt of this request has succeeded.
     if has_failed_over && !api.consensus.replica().state().is_node_lost(vm.node) {
         return Ok(());
     }
     api.propose(None, record.change(StandbyChange::Promote)).await?;
-    let is_open = |state: &State| state.standby(record.id).is_some_and(|it| it.state == StandbyState::Promoting);
-    let missing = |state: &State| is_open(state).then(|| "the standby copy is still being recovered".to_owned());
+    let is_open =
+        |state: &State| state.standby(record.id).is_some_and(|it| it.state == StandbyState::Promoting);
+    let missing =
+        |state: &State| is_open(state).then(|| "the standby copy is still being recovered".to_owned());
     api.wait_until(PROMOTION_TIME, missing).await?;
     let failed = api.consensus.replica().state().standby(record.id).map(|it| it.reason.clone());
     match failed {
-        Some(why) => Err(Failure::conflict(format!("cannot use the standby copy: {}", why.unwrap_or_default()))),
+        Some(why) => {
+            Err(Failure::conflict(format!("cannot use the standby copy: {}", why.unwrap_or_default())))
+        }
         None => Ok(()),
     }
 }

@@ -51,7 +51,8 @@ impl State {
             }
             (StandbyChange::Current { cut }, false) if record.node.is_some() && record.obstacle.is_none() => {
                 if record.state != StandbyState::Current {
-                    (record.state, record.since_ms, record.reason) = (StandbyState::Current, self.now_ms, None);
+                    (record.state, record.since_ms, record.reason) =
+                        (StandbyState::Current, self.now_ms, None);
                 }
                 record.cut = record.cut.max(*cut);
                 record.disks.iter_mut().for_each(|disk| disk.was_current = true);

@@ -88,7 +88,8 @@ impl State {
         // Volumes that will be used together must fail over to the same node.
         let names: Vec<&str> = self.volumes_of_standby(record).map(|volume| volume.name.as_str()).collect();
         let partners = self.partners(&record.project, &names).placed.into_iter();
-        let tied: Vec<NodeId> = partners.filter_map(|it| self.standby_of(it.volume.id.untyped())?.node).collect();
+        let tied: Vec<NodeId> =
+            partners.filter_map(|it| self.standby_of(it.volume.id.untyped())?.node).collect();
         let zone = |node| self.view.node(node).and_then(|it| it.info.label(Scope::Zone.name()));
         let (view, mut best, mut refused) = (self.view_without(record), None, Vec::new());
         for node in self.nodes().filter(|node| node.id != record.source && Some(node.id) != record.node) {
@@ -97,7 +98,13 @@ impl State {
                     let serves_jobs =
                         self.volumes_of_standby(record).all(|it| self.job_kept_from(it, node.id).is_none());
                     let is_apart = zone(node.id) != zone(record.source);
-                    best = best.max(Some((tied.contains(&node.id), serves_jobs, is_apart, score, Reverse(node.id))));
+                    best = best.max(Some((
+                        tied.contains(&node.id),
+                        serves_jobs,
+                        is_apart,
+                        score,
+                        Reverse(node.id),
+                    )));
                 }
                 Err(why) if refused.len() < 3 => refused.push(format!("; {}: {why}", node.name)),
                 Err(_) => {}
@@ -133,7 +140,8 @@ impl State {
     /// [`StandbyRefusal::Impossible`].
     pub fn check_second_node(&self, spec: &VmSpec) -> Result<(), StandbyRefusal> {
         let constraints = &spec.placement.constraints;
-        let mut fit = self.view.nodes().filter(|node| constraints.iter().all(|it| it.holds(node.info.label(&it.key))));
+        let mut fit =
+            self.view.nodes().filter(|node| constraints.iter().all(|it| it.holds(node.info.label(&it.key))));
         let why = "the constraints of the VM allow fewer than two nodes";
         fit.nth(1).map(drop).ok_or_else(|| StandbyRefusal::Impossible(why.to_owned()))
     }

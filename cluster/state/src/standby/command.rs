@@ -97,7 +97,9 @@ pub enum StandbyRefusal {
     #[error("a standby copy is not possible, because {0}")]
     Impossible(String),
     /// One VMM makes the cuts of a copy.
-    #[error("the volume {volume:?} shares a standby copy with the VM {vm:?}, and only one VM of a copy can run")]
+    #[error(
+        "the volume {volume:?} shares a standby copy with the VM {vm:?}, and only one VM of a copy can run"
+    )]
     Busy {
         /// The volume.
         volume: String,

@@ -81,7 +81,7 @@ impl State {
         }
         unused.into_iter().for_each(|id| self.remove_standby(id));
         for draft in drafts {
-            let record = self.successor(draft);
+            let record = self.next_record(draft);
             self.put_standby(record);
         }
         self.standby_due = Due::default();
@@ -142,8 +142,13 @@ impl State {
     }
 
     fn draft(&self, group: &Group<'_>) -> Option<Draft> {
-        let copied =
-            |(disk, size_mib)| CopiedDisk { disk, copy: disk, size_mib, was_current: false, reuses_disk: false };
+        let copied = |(disk, size_mib)| CopiedDisk {
+            disk,
+            copy: disk,
+            size_mib,
+            was_current: false,
+            reuses_disk: false,
+        };
         let member = |vm: &&VmRecord| Member { id: vm.id, epoch: vm.epoch, start: vm.planned_start() };
         let vm = group.active().next();
         let record = StandbyRecord {
@@ -191,7 +196,7 @@ impl State {
     }
 
     /// The record of a group from now on.
-    fn successor(&mut self, Draft { mut record, fits, old }: Draft) -> StandbyRecord {
+    fn next_record(&mut self, Draft { mut record, fits, old }: Draft) -> StandbyRecord {
         let Some(old) = old else { return self.begin_copy(record, None) };
         // A restored cluster finds that a copy has become a volume since.
         let is_taken = old.disks.iter().any(|disk| self.has_disk_id(disk.copy));
@@ -199,7 +204,8 @@ impl State {
             self.remove_standby(old.id);
             // A planned move to the node of the copy swaps the roles.
             let swaps = old.node == Some(record.source) && self.node(old.source).is_some_and(|it| it.works());
-            let mut new = self.begin_copy(StandbyRecord { claim: old.claim, ..record }, swaps.then_some(old.source));
+            let mut new =
+                self.begin_copy(StandbyRecord { claim: old.claim, ..record }, swaps.then_some(old.source));
             new.disks.iter_mut().for_each(|disk| disk.reuses_disk = swaps);
             return new;
         }
@@ -324,7 +330,8 @@ pub(crate) fn are_derived(state: &State) -> bool {
     let is_stored = |Draft { record: new, old, .. }: &Draft| {
         let sizes = |it: &StandbyRecord| it.disks.iter().map(|it| (it.disk, it.size_mib)).collect::<Vec<_>>();
         old.as_ref().is_some_and(|old| {
-            (old.source, old.bound_ms, old.vm, &old.obstacle) == (new.source, new.bound_ms, new.vm, &new.obstacle)
+            (old.source, old.bound_ms, old.vm, &old.obstacle)
+                == (new.source, new.bound_ms, new.vm, &new.obstacle)
                 && (&old.members, sizes(old)) == (&new.members, sizes(new))
                 && old.node.is_none_or(|node| node != old.source && state.node(node).is_some())
                 && (old.state == StandbyState::Behind || old.is_usable())

@@ -60,7 +60,8 @@ impl Group<'_> {
     /// The ids of its disks and their sizes in MiB, in order of id.
     pub(super) fn disks(&self) -> Vec<(VmId, u64)> {
         let own = self.vms.iter().filter(|vm| vm.has_local_disk()).map(|vm| (vm.id, vm.spec.disk_mib));
-        let mut disks: Vec<_> = own.chain(self.volumes.iter().map(|it| (it.id.untyped(), it.size_mib))).collect();
+        let mut disks: Vec<_> =
+            own.chain(self.volumes.iter().map(|it| (it.id.untyped(), it.size_mib))).collect();
         disks.sort();
         disks
     }
@@ -90,7 +91,12 @@ impl State {
 
     /// The VM may differ from its stored record.
     fn group_of_vm<'a>(&'a self, vm: &'a VmRecord) -> Group<'a> {
-        self.complete(Group { project: &vm.project, source: Some(vm.node), vms: vec![vm], volumes: Vec::new() })
+        self.complete(Group {
+            project: &vm.project,
+            source: Some(vm.node),
+            vms: vec![vm],
+            volumes: Vec::new(),
+        })
     }
 
     pub(super) fn group_of_volume<'a>(&'a self, volume: &'a VolumeRecord) -> Group<'a> {
@@ -218,7 +224,8 @@ impl State {
         if let Some(why) = volume.why_no_standby() {
             return Err(StandbyRefusal::Impossible(why).into());
         }
-        let more = |old: Option<&VolumeRecord>| volume.size_mib.saturating_sub(old.map_or(0, |it| it.size_mib));
+        let more =
+            |old: Option<&VolumeRecord>| volume.size_mib.saturating_sub(old.map_or(0, |it| it.size_mib));
         self.check_beside_kept(&volume.project, more(old).saturating_add(more(copied)))
     }
 

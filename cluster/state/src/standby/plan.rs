@@ -25,7 +25,9 @@ pub(crate) fn add(state: &State, node: NodeId, vms: &[&Arc<VmRecord>], plan: &mu
     };
     for record in state.standbys_on(node).filter(|record| record.node == Some(node)) {
         let copies = record.disks.iter().map(copy).collect();
-        plan.standby.groups.insert(record.id.untyped(), GroupPlan { project: record.project.clone(), copies });
+        plan.standby
+            .groups
+            .insert(record.id.untyped(), GroupPlan { project: record.project.clone(), copies });
         // The lost host may have the only other copy of an image, and a failover must not wait for one.
         for blob in &record.content {
             if !plan.blobs.contains(blob) {

@@ -33,7 +33,8 @@ impl State {
             let near = is_near.then(|| format!("the anti-affinity of {:?} forbids it", vm.name));
             near.or_else(|| self.fits_plan(vm, node).err().map(|refusal| refusal.to_string()))
         });
-        let why = why.or_else(|| self.check_count(node, record.disks.len()).err().map(|it| it.to_string()))?;
+        let why =
+            why.or_else(|| self.check_count(node, record.disks.len()).err().map(|it| it.to_string()))?;
         Some(format!("node {} cannot take over: {why}", self.node_name(node)))
     }
 

@@ -99,7 +99,9 @@ impl State {
 
     /// Whether standby copies use this id, so that a client must not choose it.
     pub(crate) fn is_standby_id(&self, id: VmId) -> bool {
-        id == RESERVE_ID || self.standby_of(id).is_some() || self.standby(StandbyId::from_untyped(id)).is_some()
+        id == RESERVE_ID
+            || self.standby_of(id).is_some()
+            || self.standby(StandbyId::from_untyped(id)).is_some()
     }
 
     pub(super) fn index_standby(&mut self, record: &StandbyRecord) {
@@ -128,7 +130,7 @@ impl State {
         if let Some((node, placed)) = record.placed() {
             self.view.put(node, placed);
         }
-        self.announce(&record);
+        self.follow_record(&record);
         self.standbys.table.put(record);
     }
 
@@ -148,11 +150,11 @@ impl State {
         if let Some(node) = record.node {
             self.view.take(node, id.untyped());
         }
-        self.announce(&record);
+        self.follow_record(&record);
     }
 
     /// Updates what is derived from a record that comes or goes.
-    fn announce(&mut self, record: &StandbyRecord) {
+    fn follow_record(&mut self, record: &StandbyRecord) {
         for node in record.nodes() {
             self.touch_plan(node);
         }
@@ -179,7 +181,11 @@ impl State {
     pub fn lend_standby_room(&self, view: &mut View, record: &StandbyRecord) {
         let Some(node) = record.node else { return };
         view.take(node, record.id.untyped());
-        put_reserve(view, node, self.reserve_mib(node, record.source, |it| it.saturating_sub(record.memory_mib)));
+        put_reserve(
+            view,
+            node,
+            self.reserve_mib(node, record.source, |it| it.saturating_sub(record.memory_mib)),
+        );
     }
 
     /// The room that all copies take.

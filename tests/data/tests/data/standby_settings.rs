@@ -49,7 +49,10 @@ fn commands_files_and_defaults_set_the_bound(c: &Cluster) {
 
     let own = |vm: &str, volume: &str| {
         let db = format!("image: img, command: serve, memory: 64M, disk: 64M, volumes: ['rows:/data']{vm}");
-        c.write("app.yaml", format!("name: a\nvms:\n  db: {{{db}}}\nvolumes:\n  rows: {{size: 64M{volume}}}"));
+        c.write(
+            "app.yaml",
+            format!("name: a\nvms:\n  db: {{{db}}}\nvolumes:\n  rows: {{size: 64M{volume}}}"),
+        );
         c.good("blixard apply -f app.yaml");
         (bound(c, "db").as_u64(), c.vm("db")["start"].as_u64().unwrap())
     };
@@ -85,12 +88,17 @@ fn a_copy_that_is_behind_is_used_after_a_question_that_shows_its_age(c: &Cluster
     user.good("blixard exec db put /file new + sync");
     until("the copy is behind", || copy(&user)["state"] == "behind");
     let metrics = c.good(format!("curl -fsS --unix-socket {source}/api.sock http://localhost/metrics"));
-    assert!(metrics.contains(r#"blixard_standby_current{kind="vm",name="db",project="default"} 0"#), "{metrics}");
+    assert!(
+        metrics.contains(r#"blixard_standby_current{kind="vm",name="db",project="default"} 0"#),
+        "{metrics}"
+    );
     c.power_off(&[source]);
     c.boot(&[standby]);
     user.declare_down(source);
 
-    user.until(format!("blixard ps | grep -E '^db .* n{source} .* n{standby} \\(behind, from [0-9]+s ago\\)'"));
+    user.until(format!(
+        "blixard ps | grep -E '^db .* n{source} .* n{standby} \\(behind, from [0-9]+s ago\\)'"
+    ));
     user.fails("blixard start --from-standby db", "It has the disks as they were at");
     assert_eq!(user.host_of("db"), source);
     user.good("blixard start --from-standby --yes db");
@@ -100,7 +108,9 @@ fn a_copy_that_is_behind_is_used_after_a_question_that_shows_its_age(c: &Cluster
 
     c.boot(&[source]);
     user.until("[ $(blixard volume ls --kept | grep -c 'standby copy has taken over') = 2 ]");
-    user.good("blixard volume adopt $(blixard volume ls --kept | awk '$2 == \"data\" { print $1 }') data-old");
+    user.good(
+        "blixard volume adopt $(blixard volume ls --kept | awk '$2 == \"data\" { print $1 }') data-old",
+    );
     user.run("--name reader -v data-old:/data img serve");
     user.has("reader", "/data/file", "rows");
     until("a third host has a new copy", || is_whole(copy(&user)));

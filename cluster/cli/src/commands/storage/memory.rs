@@ -44,6 +44,8 @@ impl MemorySnapshots {
                 expires_at_ms: None,
                 storage: None,
                 moving: None,
+                standby_ms: None,
+                standby: None,
                 id: VolumeId::from_untyped(vm.id),
                 project: vm.project.clone(),
                 name: vm.name.clone(),

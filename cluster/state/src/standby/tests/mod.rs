@@ -69,7 +69,8 @@ impl Cluster {
             let report = VolumeCommand::Report { id, node: vm.node, exists: true, problem: None };
             self.run(Command::Volume(report)).unwrap();
         }
-        let observed = Observed { phase, guest_ready: true, can_migrate: true, ..Observed::nothing(vm.start) };
+        let observed =
+            Observed { phase, guest_ready: true, can_migrate: true, ..Observed::nothing(vm.start) };
         let observed = Box::new(observed);
         self.run(Command::RecordReport { id: vm.id, node: vm.node, epoch: vm.epoch, observed }).unwrap();
     }
@@ -105,6 +106,7 @@ impl Cluster {
 /// Gives a state with the VM 1 on the first node a record of a copy.
 pub(crate) fn fill(state: &mut crate::State) {
     let volume = state.volume_named("default".into(), "data").unwrap().id;
-    let command = Command::Standby(super::StandbyCommand::SetBound { volume, bound_ms: 5000, if_generation: None });
+    let command =
+        Command::Standby(super::StandbyCommand::SetBound { volume, bound_ms: 5000, if_generation: None });
     state.apply(101, &crate::Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
 }

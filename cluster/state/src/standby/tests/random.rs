@@ -189,7 +189,9 @@ fn groups_follow_any_sequence_of_commands() {
                 10 => change(StandbyChange::Promote),
                 11 | 12 => change(StandbyChange::Recovered { cut: 7, at_ms: 1 }),
                 13 => {
-                    drop(cluster.update(number, |spec| spec.standby_ms = Some([0, 3000, 9000][dice.below(3)])));
+                    drop(
+                        cluster.update(number, |spec| spec.standby_ms = Some([0, 3000, 9000][dice.below(3)])),
+                    );
                     None
                 }
                 _ if vm.start > 0 => {
@@ -199,9 +201,13 @@ fn groups_follow_any_sequence_of_commands() {
                 _ => None,
             };
             drop(command.map(|command| cluster.run(command)));
-            let now = cluster.state.vm(id).filter(|now| now.node != vm.node && vm.has_volume && copy.is_some());
+            let now =
+                cluster.state.vm(id).filter(|now| now.node != vm.node && vm.has_volume && copy.is_some());
             if let Some(now) = now {
-                assert!(now.has_volume && now.failover().is_some(), "seed {seed}: it has moved without its disk");
+                assert!(
+                    now.has_volume && now.failover().is_some(),
+                    "seed {seed}: it has moved without its disk"
+                );
                 failovers += 1;
             }
         }

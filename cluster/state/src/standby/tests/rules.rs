@@ -59,7 +59,11 @@ fn a_current_copy_takes_over_with_name_and_addresses_and_the_lost_host_keeps_its
     assert_eq!(new.former_ids, [volume.id.untyped()], "its backups stay its own");
     assert!(left.vms.is_empty() && left.volumes.is_empty() && left.removed.is_empty());
     assert_eq!(left.standby.diverged, [vm.id, volume.id.untyped()].into());
-    assert_eq!(cluster.state.node(A).unwrap().lease_generation, left.generation.0, "no lease for the old plan");
+    assert_eq!(
+        cluster.state.node(A).unwrap().lease_generation,
+        left.generation.0,
+        "no lease for the old plan"
+    );
     assert_eq!(cluster.state.node_for_standby(&cluster.copy(1)), Ok(C));
 }
 
@@ -146,7 +150,9 @@ fn a_restored_cluster_has_no_current_copy_and_needs_an_operator_to_use_one() {
 fn growth_and_snapshots_leave_a_copy_current_and_forks_and_clones_have_none() {
     let mut cluster = protected();
     let (before, volume) = (cluster.copy(1), data(&cluster));
-    cluster.run(Command::Volume(VolumeCommand::Grow { id: volume.id, size_mib: 2048, if_generation: None })).unwrap();
+    cluster
+        .run(Command::Volume(VolumeCommand::Grow { id: volume.id, size_mib: 2048, if_generation: None }))
+        .unwrap();
     cluster.run(new_volume(json!({ "name": "clone", "copy_of": volume.id }))).unwrap();
     let after = cluster.copy(1);
     assert_eq!((after.claim, after.state, after.size_mib()), (before.claim, before.state, 3072));
@@ -155,7 +161,9 @@ fn growth_and_snapshots_leave_a_copy_current_and_forks_and_clones_have_none() {
     cluster.run(new_vm(2, Some(5000), &[])).unwrap();
     cluster.protect(2);
     let (project, name, own) = ("default".into(), "fork".into(), Box::default());
-    cluster.run(Command::ForkVm { id: id(3), project, name, of: id(2), with: id(3), suspended: false, own }).unwrap();
+    cluster
+        .run(Command::ForkVm { id: id(3), project, name, of: id(2), with: id(3), suspended: false, own })
+        .unwrap();
     assert!(cluster.state.standby_of(id(3)).is_none());
 }
 
@@ -230,7 +238,8 @@ fn a_copy_counts_for_the_quota_and_takes_disk_and_the_memory_for_one_lost_host()
     cluster.protect(2);
     assert_eq!(used(&cluster), (256, 3072), "both hosts are not lost at once");
     let records = cluster.state.keys().into_iter().map(|key| (key.to_string(), cluster.state.record(&key)));
-    let loaded = State::from_records(cluster.state.revision(), records.map(|(key, it)| (key, it.unwrap().unwrap())));
+    let loaded =
+        State::from_records(cluster.state.revision(), records.map(|(key, it)| (key, it.unwrap().unwrap())));
     assert_eq!(crate::invariants::broken(&loaded.unwrap()), [""; 0]);
 
     let quota = Quota { disk_mib: Some(6144 + 1024), ..Quota::default() };

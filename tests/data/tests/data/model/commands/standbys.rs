@@ -50,7 +50,8 @@ pub fn expect_diverged(w: &World, host: u32, vms: &[Vm]) {
         let names = [Some(&vm.name), vm.volume.as_ref().map(|volume| &volume.name)];
         until(&format!("n{host} keeps the disks of {}", vm.name), || {
             let kept = w.cluster.in_project(vm.project).list(format!("volume ls --kept --node n{host}"));
-            let is_kept = |name: &String| kept.iter().any(|it| it["vm_name"] == **name && it["diverged"] == true);
+            let is_kept =
+                |name: &String| kept.iter().any(|it| it["vm_name"] == **name && it["diverged"] == true);
             names.into_iter().flatten().all(is_kept)
         });
     }
