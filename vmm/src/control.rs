@@ -3,10 +3,8 @@
 //! Sockets never block. A client that does not read its replies is disconnected, and the VM does not notice.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::sync::Arc;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use blixard_vmm_api::control::{Event, FromVmm, MESSAGE_BYTES_MAX, Reply, Request, Status};
 use blixard_vmm_api::snapshot::DESCRIPTORS_MAX;
@@ -38,14 +36,11 @@ pub struct Control {
 /// Carries out requests.
 pub trait RequestHandler {
     /// Carries out `request` with the descriptors that came with it, and returns the reply.
-    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Response;
+    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Reply;
 }
 
-/// A reply and the files that are sent with it.
-pub type Response = (Reply, Vec<Arc<File>>);
-
-fn refused(reason: String) -> Response {
-    (Reply::Refused { reason }, vec![])
+fn refused(reason: String) -> Reply {
+    Reply::Refused { reason }
 }
 
 impl Control {
@@ -83,8 +78,7 @@ impl Control {
             if let (Some(Ok(Request::Subscribe)), Some(client)) = (&request, self.clients.get_mut(&token)) {
                 client.subscribed = true;
             }
-            let (reply, files) = reply;
-            self.send(token, &FromVmm::Reply(reply), &files, poll);
+            self.send(token, &FromVmm::Reply(reply), poll);
         }
     }
 
@@ -98,7 +92,7 @@ impl Control {
         let subscribers: Vec<u64> =
             self.clients.iter().filter(|(_, c)| c.subscribed).map(|(n, _)| *n).collect();
         for token in subscribers {
-            self.send(token, message, &[], poll);
+            self.send(token, message, poll);
         }
     }
 
@@ -120,11 +114,10 @@ impl Control {
         }
     }
 
-    fn send(&mut self, token: u64, message: &FromVmm, files: &[Arc<File>], poll: &mut Poll) {
+    fn send(&mut self, token: u64, message: &FromVmm, poll: &mut Poll) {
         let Some(client) = self.clients.get(&token) else { return };
-        let descriptors: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
         let sent = serde_json::to_vec(message)
-            .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &descriptors).is_ok());
+            .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &[]).is_ok());
         if !sent {
             self.drop_client(token, poll);
         }

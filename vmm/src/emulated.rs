@@ -7,7 +7,7 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotKind, SnapshotMade};
+use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotMade};
 use blixard_vmm_api::{ExitReason, VmConfig};
 use vm_memory::{Bytes, GuestAddress};
 
@@ -18,7 +18,7 @@ pub use crate::devices::ioapic::Signal;
 use crate::interrupt::Routes;
 use crate::machine::{self, Platform, Running, Source, StartError};
 pub use crate::mailbox::Message;
-use crate::memory::ram::{Ram, RamError, Written};
+use crate::memory::ram::{Ram, RamError};
 use crate::memory::{self, MemoryError, sparse};
 pub use crate::pci::Function;
 use crate::process::{self, End};
@@ -191,13 +191,9 @@ impl Processor for Emulated {
 
     fn save(
         machine: &mut Machine<Self>,
-        kind: SnapshotKind,
         id: Id,
         [state, memory]: [&File; 2],
     ) -> Result<SnapshotMade, SaveError> {
-        if kind != SnapshotKind::Full {
-            return Err(RamError::NotTracked.into());
-        }
         let write = || {
             let size = sparse::size(machine.ram.memory());
             memory.set_len(0)?;
@@ -205,15 +201,15 @@ impl Processor for Emulated {
             let data = sparse::data(&machine.processor.memory, size)?;
             sparse::write(machine.ram.memory(), data.into_iter(), memory)
         };
-        let written = Written { parent: None, extents: vec![], bytes: write().map_err(RamError::Write)? };
-        save::write(Self::state(machine, id, &written)?, id, &written, state)
+        let bytes = write().map_err(RamError::Write)?;
+        save::write(Self::state(machine, id)?, id, bytes, state)
     }
 
-    fn state(machine: &Machine<Self>, id: Id, written: &Written) -> Result<StateWriter, SaveError> {
+    fn state(machine: &Machine<Self>, id: Id) -> Result<StateWriter, SaveError> {
         let saved = machine.processor.emulator.as_ref().map_or(Ok(vec![]), |emulator| emulator.save());
         let saved = saved.map_err(|source| SaveError::System { what: "save the emulator", source })?;
         let sections = &|section: AddSection<'_>| section(SECTION, &|to| to.bytes(&saved));
-        Ok(machine.state(ProcessorState { vcpus: machine.processor.vcpus, sections }, id, written))
+        Ok(machine.state(ProcessorState { vcpus: machine.processor.vcpus, sections }, id))
     }
 
     fn working_set(_: &mut Machine<Self>) -> Result<WorkingSet, SaveError> {

@@ -99,7 +99,6 @@ pub fn note_request(request: &Request) {
         Request::PreCopy => "pre-copy",
         Request::TakeWritten { .. } => "written pieces",
         Request::TakeChanges { .. } => "changed segments",
-        Request::Fork => "fork",
         Request::WorkingSet => "working set",
         Request::ResizeDisk { .. } => "resize disk",
         Request::SwapDisk { .. } => "swap disk",

@@ -20,6 +20,8 @@ pub enum Owner {
     Console,
     /// The stream of a live migration.
     Migration,
+    /// The channel of a standby.
+    Standby,
     /// A device's own descriptor.
     Device(usize),
     /// A queue kick of a device; the token is the queue.

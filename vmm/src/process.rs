@@ -267,7 +267,7 @@ pub(crate) fn run_machine<P: Processor>(
         None => start(&config, given),
     };
     let mut out_of_memory = false;
-    let (mut changes, standby) = (BTreeMap::new(), None);
+    let (mut changes, mut standby) = (BTreeMap::new(), None);
     let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();
@@ -275,6 +275,7 @@ pub(crate) fn run_machine<P: Processor>(
             let events = if reason.is_abnormal() { running.flight_events() } else { vec![] };
             let (outcome, unassigned) = (running.guest().outcome(), running.guest().is_unassigned());
             out_of_memory = running.guest().is_out_of_memory();
+            standby = running.last_tracking();
             if !reason.is_abnormal() {
                 changes = running.last_changes();
             }
@@ -307,7 +308,7 @@ fn start(
     extras: Option<&Extras>,
     log_only: bool,
 ) -> Result<Running, StartError> {
-    Assembled::new(config, given, times, extras, spare)?.load(log_only)?.start(log_only)
+    Assembled::new(config, given, times, extras, spare)?.load()?.start(log_only)
 }
 
 /// Releases the stack pages that only reading the configuration and building the VM needed. Each VM would

@@ -158,9 +158,8 @@ impl Vmm {
                 let mut copy = |name, file: &File| give(name, file.try_clone().unwrap().into());
                 config.restore = Some(RestoreConfig {
                     snapshot: SnapshotFiles { state: copy("state", state), memory: copy("memory", memory) },
-                    bases: vec![],
+                    bases: [],
                     paging: Paging::Map,
-                    userfaultfd: None,
                     working_set: None,
                     clock_went_on: false,
                     paused: true,

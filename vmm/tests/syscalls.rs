@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_vmm::sandbox::filters::{IO, Only, PAGER, Row, SETUP, VCPU};
+use blixard_vmm::sandbox::filters::{IO, Only, Row, SETUP, VCPU};
 
 /// The phases. Their index is their number below.
-const NAMES: [&str; 4] = ["SETUP", "IO", "VCPU", "PAGER"];
+const NAMES: [&str; 3] = ["SETUP", "IO", "VCPU"];
 
 /// Parses a call: thread, number, arguments.
 fn parse(line: &str) -> Option<(u32, i64, Vec<u64>)> {
@@ -62,7 +62,7 @@ fn allows(row: &Row, number: i64, arguments: &[u64]) -> bool {
 #[ignore = "needs traces of the suite: tests/syscalls.sh"]
 fn the_seccomp_tables_match_the_system_calls_made_by_the_tests() {
     let folder = std::env::var("BLIXARD_STRACE").expect("set BLIXARD_STRACE to a folder with traces");
-    let tables = [SETUP, IO, VCPU, PAGER];
+    let tables = [SETUP, IO, VCPU];
     let mut used = BTreeSet::new();
     let mut problems = BTreeSet::new();
     let mut traces = 0;
@@ -70,7 +70,6 @@ fn the_seccomp_tables_match_the_system_calls_made_by_the_tests() {
         let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
         let mut phases: BTreeMap<u32, usize> = BTreeMap::new();
         let mut main = None;
-        let mut pagers = BTreeSet::new();
         // The last call of each thread that has no row. It counts only if it returns. Otherwise a filter has
         // killed the process for it, which the suite itself reports, or strace printed nonsense about a
         // thread that was being killed.
@@ -84,9 +83,6 @@ fn the_seccomp_tables_match_the_system_calls_made_by_the_tests() {
                 problems.extend(returned(line).and_then(|thread| without.remove(&thread)));
                 continue;
             };
-            if line.contains("PR_SET_NAME, \"pager") {
-                pagers.insert(thread);
-            }
             let main = *main.get_or_insert(thread);
             // Before its first filter the main thread may call anything. Other threads begin in the set-up
             // phase.
@@ -99,7 +95,7 @@ fn the_seccomp_tables_match_the_system_calls_made_by_the_tests() {
                 let mine = matching(phase);
                 // Until a thread has its own filter, the rows of all tables apply to it.
                 if mine.is_empty()
-                    && (phase != 0 || [1, 2, 3].into_iter().all(|table| matching(table).is_empty()))
+                    && (phase != 0 || [1, 2].into_iter().all(|table| matching(table).is_empty()))
                 {
                     let problem = format!("{}: call {number} has no row: {line}", NAMES[phase]);
                     match returned(line) {
@@ -113,7 +109,6 @@ fn the_seccomp_tables_match_the_system_calls_made_by_the_tests() {
                 let next = match (thread == main, phase) {
                     (true, None) => 0,
                     (true, Some(_)) => 1,
-                    (false, _) if pagers.contains(&thread) => 3,
                     (false, _) => 2,
                 };
                 phases.insert(thread, next);

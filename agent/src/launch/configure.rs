@@ -123,9 +123,8 @@ pub(super) fn restore(template: bool) -> RestoreConfig {
     let [first, second] = SNAPSHOT;
     RestoreConfig {
         snapshot: SnapshotFiles { state: first.into(), memory: second.into() },
-        bases: vec![],
+        bases: [],
         paging: Paging::Map,
-        userfaultfd: None,
         working_set: None,
         // The snapshot may be years old. So the guest's timers continue from where they were, and init gets
         // the current time.

@@ -104,7 +104,6 @@ pub fn run(options: &Options, out: &Path) -> Result<Comparison, VmmError> {
         initramfs: Some(archive),
         cmdline: options.cmdline.clone(),
         memory_mib: options.memory,
-        fork_ready: false,
         devices: Devices::default(),
     };
     let programs = options.contest.programs();

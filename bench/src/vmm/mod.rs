@@ -72,7 +72,7 @@ pub struct Options {
     /// Number of idle VMs at once; 0 skips these rows.
     #[arg(long, default_value_t = 1000)]
     idle: u32,
-    /// Number of restores from a snapshot; 0 skips snapshots, restores and forks.
+    /// Number of restores from a snapshot; 0 skips snapshots and restores.
     #[arg(long, default_value_t = 30)]
     restores: u32,
     /// A folder on a file system in memory, for snapshots.
@@ -189,7 +189,7 @@ fn small_shape(guest: Guest, folder: &Path) -> Result<Shape, VmmError> {
     let kernel = folder.join(format!("{guest:?}.elf"));
     fs::write(&kernel, guest.elf()).map_err(|e| VmmError::file(&kernel, e))?;
     let (cmdline, devices) = ("reboot=k panic=-1".into(), Devices::default());
-    Ok(Shape { kernel, initramfs: None, cmdline, memory_mib: 128, fork_ready: false, devices })
+    Ok(Shape { kernel, initramfs: None, cmdline, memory_mib: 128, devices })
 }
 
 /// Milliseconds from the start of a bare VMM to the first byte of a small guest.
@@ -228,7 +228,6 @@ pub fn run(options: &Options, out: &Path) -> Result<Comparison, VmmError> {
     footprint::among_many(&bench, &mut table)?;
     if options.restores > 0 {
         snapshot::snapshots(&bench, &mut table)?;
-        snapshot::forks(&bench, &mut table)?;
     }
     Ok(table)
 }

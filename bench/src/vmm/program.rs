@@ -58,8 +58,6 @@ pub struct Shape {
     pub cmdline: String,
     /// Memory in MiB.
     pub memory_mib: u32,
-    /// Blixard: keep memory in a file, so that a fork copies nothing.
-    pub fork_ready: bool,
     /// Disks and nic.
     pub devices: Devices,
 }
@@ -131,9 +129,6 @@ impl Program {
                 command.arg("--memory").arg(shape.memory_mib.to_string()).arg("--kernel").arg(&shape.kernel);
                 if let Some(initramfs) = &shape.initramfs {
                     command.arg("--initramfs").arg(initramfs);
-                }
-                if shape.fork_ready {
-                    command.arg("--fork-ready");
                 }
                 for (path, read_only) in &devices.disks {
                     let mode = if *read_only { ",ro" } else { "" };

@@ -188,7 +188,6 @@ fn boot(options: &Options, part: Part, way: Way, number: u32, folder: &Path) -> 
              number={number}"
         ),
         memory_mib: 512,
-        fork_ready: false,
         devices,
     };
     // Cloud Hypervisor reads its input only from a terminal.

@@ -143,7 +143,7 @@ impl Disks {
 }
 
 /// VMs whose network is served by the VMM. For the others the kernel serves it (vhost-net).
-const SERVED_BY_US: [&str; 2] = ["right", "restored-diff"];
+const SERVED_BY_US: [&str; 2] = ["right", "restored-ahead"];
 
 /// Command-line arguments for all devices, and for the configuration of init in the guest `name`.
 pub fn devices(folder: &Path, name: &str, root: &Path, disks: &Disks) -> Vec<String> {

@@ -60,10 +60,10 @@ fn loses_nothing(kernel: &str) {
     });
     let disks = Disks::new(folder, "parent");
     let net = Net::new("parent");
-    let start = |net: &Net, name: &str, words: &[&str], disks: &Disks, suffix: &str| {
+    let start = |net: &Net, name: &str, words: &[&str], disks: &Disks| {
         let devices = guest::devices(folder, name, &root, disks);
         let words: Vec<&str> = words.iter().copied().chain(devices.iter().map(String::as_str)).collect();
-        Vm::start(net, folder, name, &words, suffix)
+        Vm::start(net, folder, name, &words)
     };
     let (memory, image) = (MEMORY_MIB.to_string(), kernel.kernel.to_str().unwrap());
     let parameters = std::env::var("BLIXARD_STOCK_PARAMETERS").unwrap_or_default();
@@ -71,12 +71,12 @@ fn loses_nothing(kernel: &str) {
     let mut boot =
         vec!["run", "--kernel", image, "--initramfs", kernel.initramfs.to_str().unwrap(), "--vcpus", "2"];
     let init = format!("{}/blixard-init", host::PROGRAMS);
-    boot.extend(["--init", &init, "--memory", &memory, "--track-writes", "--cmdline", &cmdline]);
+    boot.extend(["--init", &init, "--memory", &memory, "--cmdline", &cmdline]);
     // KVM can record written pages in two ways. Test one with the cloud kernel and the other with the rest.
     if kernel.release.contains("cloud") {
         boot.push("--write-rings");
     }
-    let parent = start(&net, "parent", &boot, &disks, "");
+    let parent = start(&net, "parent", &boot, &disks);
     step("boot", || parent.ready());
     assert_eq!(
         parent.exec("uname -r; nproc").split_whitespace().collect::<Vec<_>>(),
@@ -109,24 +109,18 @@ fn loses_nothing(kernel: &str) {
     let full = step("full snapshot", || snapshot("full", &[]));
     echo("behind a snapshot");
     step("load", || guest::works(&parent));
-    let diff = step("diff snapshot", || snapshot("diff", &["--diff"]));
+    let ahead = step("snapshot with a copy ahead", || snapshot("ahead", &["--pre-copy"]));
     step("load", || guest::works(&parent));
 
     let nets = ["left", "right"].map(Net::new);
     let done = guest::rounds(&parent);
     let children = step("fork", || {
-        parent.ask(&Request::Pause);
-        let children: Vec<Vm> = ["left", "right"]
-            .iter()
-            .zip(&nets)
-            .map(|(name, net)| {
-                let copies = disks.copy(folder, name);
-                start(net, name, &["fork", parent.control(), "1"], &copies, ".0")
-            })
-            .collect();
-        // As soon as the children reply, their memory is frozen and the parent may continue.
+        let (saved, memory) = (snapshot("fork", &[]), files("fork"));
+        let fork = |(name, net): (&&str, &Net)| {
+            start(net, name, &["run", "--restore", &memory], &saved.copy(folder, name))
+        };
+        let children: Vec<Vm> = ["left", "right"].iter().zip(&nets).map(fork).collect();
         children.iter().for_each(Vm::ready);
-        parent.ask(&Request::Resume);
         children
     });
     echo("behind a fork");
@@ -150,10 +144,10 @@ fn loses_nothing(kernel: &str) {
     echo("in the end");
     stream.end();
 
-    let (full_files, diff_files) = (files("full"), files("diff"));
+    let (full_files, ahead_files) = (files("full"), files("ahead"));
     let goes_on = |name: &str, disks: &Disks, words: &[&str]| {
         let net = Net::new(name);
-        let vm = start(&net, name, words, disks, "");
+        let vm = start(&net, name, words, disks);
         step("restore", || vm.ready());
         let done = guest::rounds(&vm);
         step("load of a restored VM", || guest::works(&vm));
@@ -167,10 +161,8 @@ fn loses_nothing(kernel: &str) {
     };
     let acts: [Box<dyn FnOnce() + Send>; 3] = [
         Box::new(|| step("end of the parent", || ends_well(parent, &disks))),
-        Box::new(|| {
-            goes_on("restored-diff", &diff, &["run", "--restore", &diff_files, "--base", &full_files]);
-        }),
-        Box::new(|| goes_on("restored-full", &full, &["run", "--restore", &full_files, "--userfault"])),
+        Box::new(|| goes_on("restored-ahead", &ahead, &["run", "--restore", &ahead_files])),
+        Box::new(|| goes_on("restored-full", &full, &["run", "--restore", &full_files])),
     ];
     at_once(acts);
     drop(net);

@@ -31,9 +31,8 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Starts `blixard-vmm WORDS` in `net`; its files are called `folder/name.…`. Sockets of a fork get
-    /// `suffix`.
-    pub fn start(net: &Net, folder: &Path, name: &str, words: &[&str], suffix: &str) -> Self {
+    /// Starts `blixard-vmm WORDS` in `net`; its files are called `folder/name.…`.
+    pub fn start(net: &Net, folder: &Path, name: &str, words: &[&str]) -> Self {
         let file = |what: &str| folder.join(format!("{name}.{what}"));
         let console = file("console");
         let out = File::create(&console).unwrap();
@@ -47,7 +46,7 @@ impl Vm {
             .stderr(out)
             .spawn()
             .unwrap();
-        let at = |what| folder.join(format!("{name}.{what}{suffix}"));
+        let at = |what| folder.join(format!("{name}.{what}"));
         Self { process, control: at("control"), vsock: at("vsock"), console }
     }
 

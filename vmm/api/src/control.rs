@@ -2,7 +2,7 @@
 //!
 //! One request or event is one JSON SEQPACKET datagram of at most [`MESSAGE_BYTES_MAX`] bytes on a connection
 //! to the control socket. Each request gets exactly one [`Reply`] on its connection, in order. After
-//! [`Request::Subscribe`] the connection also carries [`Event`]s. Some messages carry descriptors
+//! [`Request::Subscribe`] the connection also carries [`Event`]s. Some requests carry descriptors
 //! (`SCM_RIGHTS`), at most [`crate::snapshot::DESCRIPTORS_MAX`]. Any number of clients may connect and
 //! disconnect without any effect on the VM.
 //!
@@ -60,11 +60,10 @@ pub enum Request {
     /// then send this request.
     Snapshot(SnapshotKind),
     /// Copies a piece of memory while the VM runs, and returns [`Reply::PreCopied`]. Repeat it until little
-    /// is left ([`crate::snapshot::pre_copy`]) to shorten the pause of the snapshot or fork that follows.
+    /// is left ([`crate::snapshot::pre_copy`]) to shorten the pause of the snapshot that follows.
     ///
-    /// Before a [`Self::Snapshot`] of all memory, pass its memory file with each of these requests. Another
-    /// file starts the copy again. Before a [`Self::Fork`], pass no file; the host then needs the memory
-    /// twice for a moment. [`Self::Resume`] discards what was copied.
+    /// Pass the memory file of that [`Self::Snapshot`] with each of these requests. Another file starts the
+    /// copy again. [`Self::Resume`] discards what was copied.
     PreCopy,
     /// Returns which pieces of a disk were written since the previous call ([`Reply::Written`]), at most a
     /// few thousand runs of them. Repeat it until the reply is empty. The first call starts the tracking and
@@ -83,15 +82,9 @@ pub enum Request {
         /// A number other than 0, which the next reply or the exit record repeats.
         token: u64,
     },
-    /// Freezes the current memory for any number of children, which share it with this VM until one of them
-    /// writes. Returns [`Reply::Forked`], with descriptors of the state and memory of the fork, then those of
-    /// the snapshot that it is based on, if any. They are used like the files of a snapshot. Pauses the VM as
-    /// [`Request::Snapshot`] does.
-    Fork,
-    /// Writes the working set to the file that is passed with the request: the pages that were used since a
-    /// restore with [`crate::snapshot::Paging::Userfault`]. After a restore by mapping with
-    /// [`crate::snapshot::MemoryConfig::track_writes`], it contains the pages that were written, except
-    /// whole blocks of 2 MiB. For a template it also lists the pages that were only read.
+    /// Writes the working set to the file that is passed with the request: the pages that were written since
+    /// a restore with [`crate::snapshot::MemoryConfig::track_writes`], except whole blocks of 2 MiB. For a
+    /// template it also lists the pages that were only read.
     WorkingSet,
     /// Reads the size of a disk's backing again and notifies the guest. If the backing has shrunk, the end of
     /// the disk is lost.
@@ -176,8 +169,6 @@ pub enum Reply {
     },
     /// The segments of a disk that were changed.
     Changes(Changes),
-    /// Memory is frozen. The message carries the descriptors of the fork.
-    Forked(SnapshotMade),
     /// One page of all counters and histograms, by device and queue.
     Metrics(Samples),
     /// How far the migration is.

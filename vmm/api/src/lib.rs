@@ -3,7 +3,7 @@
 //!
 //! * [`id`]: the identity of a VM; [`typed_id`]: those of named volumes and moves
 //! * [`config`]: the configuration of one VMM process; [`cmdline`]: the words of a kernel's command line
-//! * [`cpu`]: the CPU features that guests may use; [`snapshot`]: snapshots, forks and restored VMs
+//! * [`cpu`]: the CPU features that guests may use; [`snapshot`]: snapshots and restored VMs
 //! * [`control`]: requests to a running VMM, its replies, and the events it sends
 //! * [`migration`]: sends a running VM to another VMM
 //! * [`changes`]: the segments of a disk that a guest has changed

@@ -16,7 +16,7 @@ pub const THROTTLE_PERCENT_MAX: u8 = 99;
 /// A request to the VMM that sends. The reply is [`crate::control::Reply::Migrating`], unless a request names
 /// another one.
 ///
-/// While it sends, a VMM refuses to pause, save or fork the VM, and to change or track its disks otherwise.
+/// While it sends, a VMM refuses to pause or save the VM, and to change or track its disks otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {

@@ -1,12 +1,10 @@
-//! Snapshots and forks: the source of a restored VM, kinds of guest memory, and results.
+//! Snapshots: the source of a restored VM, kinds of guest memory, and results.
 
 use serde::{Deserialize, Serialize};
 
 use crate::check::{ConfigError, check};
 use crate::limits::DescriptorName;
 
-/// Maximum number of snapshots that one snapshot is based on.
-pub const BASES_MAX: usize = 8;
 /// Maximum number of descriptors that one control message carries.
 pub const DESCRIPTORS_MAX: usize = 8;
 /// Largest file with a working set, in bytes.
@@ -29,8 +27,6 @@ pub enum Paging {
     /// The memory file is mapped; a page is read when it is first used, and copied when it is first written.
     #[default]
     Map,
-    /// A thread serves page faults from the memory file (`userfaultfd`), and records the pages.
-    Userfault,
 }
 
 /// Source of a restored VM. Devices, consoles and sockets come from the [`crate::VmConfig`]: each device of
@@ -40,15 +36,12 @@ pub enum Paging {
 pub struct RestoreConfig {
     /// The snapshot.
     pub snapshot: SnapshotFiles,
-    /// The snapshots that a diff snapshot is based on: a full one, then diffs, each based on the one before.
-    #[serde(default)]
-    pub bases: Vec<SnapshotFiles>,
-    /// How memory is loaded.
-    #[serde(default)]
+    /// Agents of the last release send an empty list.
+    #[serde(default, skip_serializing)]
+    pub bases: [u8; 0],
+    /// They also send this.
+    #[serde(default, skip_serializing)]
     pub paging: Paging,
-    /// `/dev/userfaultfd`; without it the system call is used, which needs privileges on most hosts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub userfaultfd: Option<DescriptorName>,
     /// A recorded working set. Its pages are loaded before the guest resumes. For a template, the written
     /// pages are copied, and a spare also maps the whole set into the guest. A second trial start gets the
     /// result of the first here.
@@ -74,27 +67,15 @@ pub struct RestoreConfig {
 
 impl RestoreConfig {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        check(self.bases.len() <= BASES_MAX, "restore.bases", || format!("more than {BASES_MAX}"))?;
-        let is_plain = self.bases.is_empty() && self.paging == Paging::Map && !self.paused;
-        check(!self.template || is_plain, "restore.template", || {
-            "excludes bases, paging by userfault and a pause".into()
-        })?;
-        check(!(self.template && self.same_vm), "restore.same_vm", || "excludes a template".into())?;
-        let uffd = self.userfaultfd.is_none() || self.paging == Paging::Userfault;
-        check(uffd, "restore.userfaultfd", || "needs paging by userfault".into())
+        check(!(self.template && self.paused), "restore.template", || "excludes a pause".into())?;
+        check(!(self.template && self.same_vm), "restore.same_vm", || "excludes a template".into())
     }
 
     pub(crate) fn descriptor_uses(&self) -> Vec<(String, &str)> {
-        let mut uses = vec![];
-        for (i, files) in self.bases.iter().enumerate() {
-            uses.push((format!("restore.bases[{i}].state"), files.state.as_str()));
-            uses.push((format!("restore.bases[{i}].memory"), &files.memory));
-        }
+        let mut uses: Vec<(String, &str)> = vec![];
         uses.push(("restore.snapshot.state".to_owned(), &self.snapshot.state));
         uses.push(("restore.snapshot.memory".to_owned(), &self.snapshot.memory));
-        for (field, name) in [("userfaultfd", &self.userfaultfd), ("working_set", &self.working_set)] {
-            uses.extend(name.as_deref().map(|name| (format!("restore.{field}"), name)));
-        }
+        uses.extend(self.working_set.as_deref().map(|name| ("restore.working_set".to_owned(), name)));
         uses
     }
 }
@@ -115,16 +96,15 @@ pub struct MemoryConfig {
     /// pages can find that out by timing.
     #[serde(default)]
     pub merge: bool,
-    /// Track which pages are written from the first snapshot on, so that later ones may be diffs. Costs one
-    /// fault per written page between two snapshots. When a template is restored, tracking begins at once.
+    /// Track which pages a restored VM writes, for its working set.
     #[serde(default)]
     pub track_writes: bool,
     /// Let KVM record written pages in one ring per vCPU instead of a bitmap of all memory. That is cheaper
     /// to read when memory is large and few pages are written. The host's KVM must support it (Linux 5.11).
     #[serde(default)]
     pub write_rings: bool,
-    /// Keep memory in a file from the start, so that the first fork copies nothing. This rules out huge
-    /// pages, and so makes the start slower.
+    /// Keep memory in a file, which other processes can map. This rules out transparent huge pages on most
+    /// hosts, and so makes the start slower.
     #[serde(default)]
     pub fork_ready: bool,
 }
@@ -135,18 +115,13 @@ pub struct MemoryConfig {
 pub enum SnapshotKind {
     /// All pages that are not zero.
     Full,
-    /// The pages that changed since the previous snapshot, on which this one is based.
-    Diff,
 }
 
-/// Result of a snapshot or fork.
+/// Result of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMade {
     /// Its id, random, in hexadecimal.
     pub id: String,
-    /// The id of the one it is based on, for a diff.
-    #[serde(default)]
-    pub parent: Option<String>,
     /// Bytes of memory that were written.
     pub memory_bytes: u64,
     /// Bytes of state.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use blixard_vmm_api::control::{FromVmm, MESSAGE_BYTES_MAX, Phase, Reply, Request, Status};
 
 use super::Input;
-use crate::control::{CLIENTS_MAX, Control, RequestHandler, Response};
+use crate::control::{CLIENTS_MAX, Control, RequestHandler};
 use crate::fd_passing;
 use crate::memory::memfd;
 use crate::poll::{Owner, Poll};
@@ -26,8 +26,8 @@ const REQUESTS: [&str; 16] = [
     r#""kill""#,
     r#""stats""#,
     r#"{"snapshot":"full"}"#,
-    r#"{"snapshot":"diff"}"#,
-    r#""fork""#,
+    r#"{"disarm":{"claim":7}}"#,
+    r#"{"open_standby":{"period":1}}"#,
     r#""working_set""#,
     r#"{"resize_disk":{"id":"root"}}"#,
     r#"{"swap_disk":{"id":"root"}}"#,
@@ -36,7 +36,7 @@ const REQUESTS: [&str; 16] = [
     r#"{"metrics":{"from":0}}"#,
 ];
 
-/// Replaces the VM: returns a possible reply to each request, with a file for a fork.
+/// Replaces the VM: returns a possible reply to each request. `file` is sent with requests.
 struct Vm {
     asked: usize,
     file: Arc<File>,
@@ -49,16 +49,15 @@ impl Vm {
 }
 
 impl RequestHandler for Vm {
-    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, _: &mut Poll) -> Response {
+    fn handle(&mut self, request: &Request, _: Vec<OwnedFd>, _: &mut Poll) -> Reply {
         self.asked += 1;
         // A request must stay the same when it is written and parsed again.
         let again = serde_json::to_vec(request).unwrap();
         assert_eq!(serde_json::from_slice::<Request>(&again).ok().as_ref(), Some(request));
         match request {
-            Request::Status | Request::Subscribe => (Reply::Status(Self::status()), vec![]),
-            Request::Fork => (Reply::Done, vec![self.file.clone(); given.len()]),
-            Request::Stats => (Reply::Stats(BTreeMap::from([("requests".into(), 1)])), vec![]),
-            _ => (Reply::Done, vec![]),
+            Request::Status | Request::Subscribe => Reply::Status(Self::status()),
+            Request::Stats => Reply::Stats(BTreeMap::from([("requests".into(), 1)])),
+            _ => Reply::Done,
         }
     }
 }

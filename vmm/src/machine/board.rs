@@ -19,7 +19,6 @@ use crate::extras::Extras;
 use crate::kvm::{KvmError, Vm};
 use crate::memory;
 use crate::memory::ram::Ram;
-use crate::memory::userfault::Userfault;
 use crate::migration::receiver::Receiver;
 use crate::slot::NamedDevices;
 use crate::snapshot::restore::Restore;
@@ -30,7 +29,6 @@ use crate::worker::Restored;
 pub(crate) struct Board {
     pub vm: Vm,
     pub ram: Ram,
-    pub userfault: Option<Userfault>,
     pub pmems: NamedDevices,
     /// The CPUID that this host offers to the guest.
     pub template: Template,
@@ -48,7 +46,7 @@ impl Board {
         extras: Option<&Extras>,
     ) -> Result<Self, StartError> {
         let mut vm = Vm::new(given.take(&config.kvm)?)?;
-        let (ram, userfault) = from.ram(config, given)?;
+        let ram = from.ram(config, given)?;
         // Before the memory slots are set: KVM would otherwise give them a log that is never read.
         if let Some(extras) = extras.filter(|_| config.memory.write_rings) {
             (extras.use_rings)(&mut vm, ram.memory())?;
@@ -78,7 +76,7 @@ impl Board {
         if let Some(first) = vcpus.first().filter(|_| !has_init && restored.is_none()) {
             template.show_frequencies(first.get_tsc_khz().unwrap_or(0));
         }
-        Ok(Self { vm, ram, userfault, pmems, template, vcpus, first_thread: None })
+        Ok(Self { vm, ram, pmems, template, vcpus, first_thread: None })
     }
 }
 
@@ -109,19 +107,15 @@ impl Source {
         }))
     }
 
-    fn ram(
-        &self,
-        config: &VmConfig,
-        given: &mut Descriptors,
-    ) -> Result<(Ram, Option<Userfault>), StartError> {
+    fn ram(&self, config: &VmConfig, given: &mut Descriptors) -> Result<Ram, StartError> {
         match self {
             Self::Kernel(_) | Self::Stream(_) => {
                 let mut options = config.memory;
-                // The daemons map the memory, so it needs a file, as for forks.
+                // The daemons map the memory, so it needs a file.
                 options.fork_ready |= !config.file_systems.is_empty();
                 let file = config.memory_file.as_ref().map(|name| given.take(name)).transpose()?;
                 let (memory, file) = memory::create_in(file.map(File::from), config.memory_mib, options)?;
-                Ok((Ram::new(&memory, file, options), None))
+                Ok(Ram::new(&memory, file, options))
             }
             Self::Snapshot(restore) => {
                 Ok(restore.memory(Restored::of(config).is_some_and(|how| how.same_vm))?)

@@ -39,7 +39,6 @@ use crate::extras::{self, Extras};
 use crate::interrupt::Routes;
 use crate::mailbox::{Mailbox, Message};
 use crate::memory::ram::Ram;
-use crate::memory::userfault::Userfault;
 use crate::pci::{FUNCTIONS_MAX, Function, Root};
 use crate::poll::Poll;
 use crate::sandbox;
@@ -62,7 +61,9 @@ use crate::virtio::net::{self, Net, NetError};
 use crate::virtio::rng::Rng;
 use crate::virtio::transport::{Transport, first_bar};
 use crate::virtio::vsock::Vsock;
-use crate::worker::{Guest, GuestNotifier, Kvm, Machine, Processor, Restored, Slot, Storage, Worker};
+use crate::worker::{
+    Guest, GuestNotifier, Kvm, Machine, Processor, Restored, Slot, Standby, Storage, Worker,
+};
 pub(crate) use board::{Board, Source};
 
 /// A machine without a kernel.
@@ -71,7 +72,6 @@ pub struct Assembled<'a> {
     from: Source,
     vcpus: Vec<VcpuFd>,
     first_thread: Option<WaitingThread>,
-    userfault: Option<Userfault>,
     host_devices: HostDevices,
     worker: Worker<Kvm>,
 }
@@ -105,39 +105,32 @@ impl<'a> Assembled<'a> {
             None => None,
         };
         let from = Source::new(config, &mut given)?;
-        let Board { vm, mut ram, userfault, pmems, template, vcpus, first_thread } = match spare {
+        let Board { vm, mut ram, pmems, template, vcpus, first_thread } = match spare {
             Some(spare) => spare.into_board(config, &from)?,
             None => Board::new(config, &mut given, &from, extras)?,
         };
         ram.swap_counter = config.swap_counter.as_ref().map(|it| given.take(it)).transpose()?.map(File::from);
-        let (fd, used) = (vm.fd().clone(), userfault.as_ref().map(Userfault::used));
+        let fd = vm.fd().clone();
         let routes = Arc::new(Routes::new(fd.clone()));
         let attach = |wanted| {
             Passthrough::new(wanted, &mut given, (&fd, &routes), ram.memory(), template.address_bits())
         };
         let attached = config.passthrough.as_deref().map(attach).transpose()?;
         let template = Arc::new(template);
-        let processor = Kvm { vm, template, capabilities: None, vcpus: Vcpus::default(), used };
+        let processor = Kvm { vm, template, capabilities: None, vcpus: Vcpus::default() };
         let (signal, passthrough) = (fd.clone(), attached.as_ref());
         let platform = Platform { processor, ram, pmems, passthrough, signal, routes, kernel: Some(fd) };
         let worker = platform.with_devices(config, given, &from, times)?;
         let host_devices = attached.map(|it| it.description(worker.machine.slots.len())).unwrap_or_default();
-        Ok(Self { config, from, vcpus, first_thread, userfault, host_devices, worker })
+        Ok(Self { config, from, vcpus, first_thread, host_devices, worker })
     }
 
     /// Loads the kernel, the initramfs and boot structures, or restores a snapshot, or receives the VM.
     ///
-    /// With `log_only`, seccomp filters only log forbidden calls.
-    ///
     /// # Errors
     /// A file is refused or does not fit.
-    pub fn load(mut self, log_only: bool) -> Result<Loaded, StartError> {
+    pub fn load(mut self) -> Result<Loaded, StartError> {
         let machine = &mut self.worker.machine;
-        if let Some(userfault) = self.userfault {
-            // The pager has to run from here on: when vCPU registers are set, the kernel writes the guest's
-            // clock to guest memory.
-            userfault.start(machine.bus.mailbox.clone(), log_only).map_err(RestoreError::Userfault)?;
-        }
         let begin = match &mut self.from {
             Source::Kernel(files) => {
                 generation::renew(machine.ram.memory())?;
@@ -203,6 +196,11 @@ impl<P: Processor> Running<P> {
         self.0.machine.last_changes()
     }
 
+    /// The end of the tracking for a standby.
+    pub fn last_tracking(&self) -> Option<blixard_vmm_api::standby::Tracking> {
+        self.0.machine.standby.last()
+    }
+
     /// What the guest's init reported.
     pub fn guest(&self) -> &Guest {
         &self.0.machine.guest
@@ -247,7 +245,7 @@ impl<P: Processor> Platform<'_, P> {
         devices.extend(pmems);
         devices.extend(file_systems(config, &mut given, &mailbox)?);
         let devices = from.in_order(devices)?;
-        let slots = slots(devices, &routes, kernel.as_ref(), ram.memory(), &mailbox);
+        let mut slots = slots(devices, &routes, kernel.as_ref(), ram.memory(), &mailbox);
         let mut functions: Vec<_> =
             slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
         passthrough.iter().for_each(|host| host.plug(&ioapic, &mut functions));
@@ -260,6 +258,7 @@ impl<P: Processor> Platform<'_, P> {
         let machine = Machine {
             id: config.vm,
             processor,
+            standby: Standby::new(config, &mut slots),
             slots,
             ram,
             bus,

@@ -49,13 +49,6 @@ impl DirtyMap {
         }
     }
 
-    /// Adds the marks to `words`, a bit per page.
-    pub fn copy_into(&self, words: &mut [u64]) {
-        for (mine, word) in self.0.get().into_iter().flatten().zip(words) {
-            *word |= mine.load(Ordering::Relaxed);
-        }
-    }
-
     /// Adds the marks to `words`, a bit per page, and clears them.
     pub fn take_into(&self, words: &mut [u64]) {
         for (mine, word) in self.0.get().into_iter().flatten().zip(words) {

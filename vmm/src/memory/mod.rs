@@ -11,7 +11,6 @@ pub mod promotion;
 pub mod ram;
 pub mod rings;
 pub mod sparse;
-pub mod userfault;
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -150,7 +149,7 @@ pub fn map_private(file: &Arc<File>, size: u64, options: MemoryConfig) -> Result
     Ok(memory)
 }
 
-/// Maps memory without a file, for a pager that fills in its pages.
+/// Maps memory without a file.
 ///
 /// # Errors
 /// The system refuses.
@@ -233,16 +232,6 @@ pub(crate) fn memory_file(size: u64, huge_pages: bool) -> io::Result<File> {
     // SAFETY: an fcntl on a descriptor that we own, with an integer argument.
     match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, seals) } {
         0 => Ok(file),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
-/// Makes the content and size of a memory file permanent. The file must not be mapped for writing.
-pub(crate) fn seal(file: &File) -> io::Result<()> {
-    let seals = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_WRITE | libc::F_SEAL_SEAL;
-    // SAFETY: an fcntl on a descriptor that we own, with an integer argument.
-    match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, seals) } {
-        0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }

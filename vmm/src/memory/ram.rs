@@ -1,22 +1,18 @@
 //! Guest memory over the life of a VM: where its pages are, which were written, and how they get into
-//! snapshots and forks.
+//! snapshots.
 //!
 //! ```text
-//!   Anonymous  its resident pages, and what is mapped over it              ── freeze(), by copying ──►  Base
-//!   Own        a memfd, mapped shared: its data is the memory              ── freeze(), in place ────►  Base
-//!   Base       a frozen file, mapped private: the file's data, and on top the pages that were written since
+//!   Anonymous  its resident pages, and what is mapped over it
+//!   Own        a memfd, mapped shared: its data is the memory
+//!   Base       the file of a snapshot, mapped private: its data, and on top the pages that were written since
 //! ```
 //!
 //! A VM boots with anonymous memory: the kernel gives it huge pages, of which a guest needs far fewer to boot
-//! than of a memfd's small ones. The first fork copies the resident pages to a file, once. A VM that is made
-//! to be forked (`memory.fork_ready`) has that file from the start.
-//!
-//! A VM that is restored with huge pages has anonymous memory too, with an [`Overlay`] from its snapshot.
+//! than of a memfd's small ones. A VM that is restored with huge pages has anonymous memory too, with an
+//! [`Overlay`] from its snapshot.
 //!
 //! On top of a base, the first write to a page costs a fault anyway. So writes are always tracked there, and
-//! the VM's own pages are known exactly. A VM that boots is not tracked before its first snapshot, even if
-//! diffs are wanted (`memory.track_writes`): KVM tracks pages of 4 KiB, and a guest that boots writes
-//! thousands of them for the first time.
+//! the VM's own pages are known exactly.
 
 mod outgoing;
 mod pre_copy;
@@ -24,31 +20,23 @@ mod promoting;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use blixard_vmm_api::snapshot::MemoryConfig;
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 
-use super::overlay::{self, Overlay};
+use super::overlay::Overlay;
 use super::pages::{Extent, Pages};
 use super::promotion::Promotion;
-use super::{MemoryError, advise, memory_file, sparse};
+use super::sparse;
 use crate::image::Images;
 use crate::kvm::{KvmError, Vm};
-use crate::snapshot::Id;
 use crate::snapshot::working_set::WorkingSet;
 use crate::virtio::device::GuestMemory;
 
-/// Why memory cannot be written or frozen.
+/// Why memory cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub enum RamError {
-    /// Writes were not recorded.
-    #[error("cannot write a diff: writes are not tracked (memory.track_writes)")]
-    NotTracked,
-    /// There is no snapshot that the diff could be based on.
-    #[error("cannot write a diff: there was no snapshot yet")]
-    NoSnapshot,
     /// KVM does not report what was written.
     #[error(transparent)]
     Kvm(#[from] KvmError),
@@ -61,63 +49,18 @@ pub enum RamError {
     /// The memory file of the base cannot be read.
     #[error("cannot compare guest memory with the snapshot")]
     Compare(#[source] io::Error),
-    /// Memory cannot be frozen.
-    #[error("cannot freeze guest memory: {call}")]
-    Freeze {
-        /// The call.
-        call: &'static str,
-        /// The system's error.
-        #[source]
-        source: io::Error,
-    },
-    /// The memory file cannot be created.
-    #[error(transparent)]
-    File(#[from] MemoryError),
-}
-
-/// A frozen file that memory is based on.
-#[derive(Clone)]
-pub struct Base {
-    /// The state file that belongs to it.
-    pub state: Arc<File>,
-    /// The memory file.
-    pub memory: Arc<File>,
-    /// Its id.
-    pub id: Id,
 }
 
 enum Origin {
     Anonymous,
     Own(Arc<File>),
-    Base(Base),
+    Base(Arc<File>),
 }
 
-/// What was written to a memory file.
-pub struct Written {
-    /// The snapshot that the file is based on. Without one, the file has all pages that are not zero.
-    pub parent: Option<Id>,
-    /// Pages of a diff.
-    pub extents: Vec<Extent>,
-    /// Number of bytes written.
-    pub bytes: u64,
-}
-
-/// Memory frozen for children.
-pub struct Frozen {
-    /// What was written for the fork, if anything.
-    pub written: Written,
-    /// The memory file of the fork.
-    pub memory: Arc<File>,
-    /// The base of that file, if it is a diff.
-    pub base: Option<Base>,
-}
-
-/// A copy of memory that is made while the VM runs. The snapshot or fork then adds only the rest.
+/// A copy of memory that is made while the VM runs. The snapshot then adds only the rest.
 struct PreCopy {
     /// Kept open, so that no other file can get its inode number.
-    file: Arc<File>,
-    /// The copy is for a fork, and the file is our own.
-    for_fork: bool,
+    file: File,
     /// Pages that are not copied yet; the file has a hole in their place.
     missing: Pages,
     /// Pages that were written since they were copied.
@@ -142,9 +85,6 @@ pub struct Ram {
     /// Pages that the VM has written on top of its base, if it has one.
     own: Pages,
     tracked: bool,
-    /// The last snapshot, and the pages that were written since.
-    snapshot: Option<Id>,
-    since: Pages,
     pre_copy: Option<PreCopy>,
     /// During a live migration: the pages that were written since its last round began.
     unsent: Option<Pages>,
@@ -161,13 +101,9 @@ impl Ram {
         Self::with(memory, origin, options, false)
     }
 
-    /// Memory that is privately mapped from `base`, with `own` pages changed since. Together they are
-    /// snapshot `id`.
-    pub fn restored(memory: &GuestMemory, base: Base, own: Pages, id: Id, options: MemoryConfig) -> Self {
-        let mut ram = Self::with(memory, Origin::Base(base), options, true);
-        ram.own = own;
-        ram.snapshot = Some(id);
-        ram
+    /// Memory that is privately mapped from `base`.
+    pub fn restored(memory: &GuestMemory, base: Arc<File>, options: MemoryConfig) -> Self {
+        Self::with(memory, Origin::Base(base), options, true)
     }
 
     fn with(memory: &GuestMemory, origin: Origin, options: MemoryConfig, tracked: bool) -> Self {
@@ -184,8 +120,6 @@ impl Ram {
             promotion: None,
             own: Pages::new(pages),
             tracked,
-            snapshot: None,
-            since: Pages::new(pages),
             pre_copy: None,
             unsent: None,
             first_trial: None,
@@ -232,7 +166,6 @@ impl Ram {
             first += region.len() / 4096;
         }
         self.own.add_all(&fresh);
-        self.since.add_all(&fresh);
         self.pre_copy.iter_mut().for_each(|copy| copy.changed.add_all(&fresh));
         self.unsent.iter_mut().for_each(|unsent| unsent.add_all(&fresh));
         // A vCPU with a full ring may have marked some of these pages, and not yet have made KVM record the
@@ -255,7 +188,7 @@ impl Ram {
         if let Some(first) = &self.first_trial {
             return Ok(Some(first.with_written(&pages)));
         }
-        WorkingSet::of_trial(&self.memory, &base.memory, &pages).map(Some).map_err(RamError::Compare)
+        WorkingSet::of_trial(&self.memory, base, &pages).map(Some).map_err(RamError::Compare)
     }
 
     /// Pages that may have content.
@@ -271,154 +204,31 @@ impl Ram {
             Origin::Own(_) => Pages::new(size / 4096),
             Origin::Base(_) => self.own.clone(),
         };
-        if let Origin::Own(file) | Origin::Base(Base { memory: file, .. }) = &self.origin {
+        if let Origin::Own(file) | Origin::Base(file) = &self.origin {
             sparse::data(file, size).map_err(RamError::Write)?.into_iter().for_each(|e| pages.add(e));
         }
         self.mapped().into_iter().for_each(|extent| pages.add(extent));
         Ok(pages)
     }
 
-    /// Whether the next fork has to copy memory. Memory of any other origin is frozen in place, or has a
-    /// frozen base.
-    pub fn moves_for_fork(&self) -> bool {
-        matches!(self.origin, Origin::Anonymous)
-    }
-
-    /// Writes all memory that is not zero to `file`, which becomes the memory file of snapshot `id`.
+    /// Writes all memory that is not zero to `file`. Returns the number of bytes.
     ///
     /// # Errors
     /// KVM does not report what was written, or the file cannot be written.
-    pub fn write_full(&mut self, vm: &Vm, file: &File, id: Id) -> Result<Written, RamError> {
+    pub fn write_full(&mut self, vm: &Vm, file: &File) -> Result<u64, RamError> {
         self.collect(vm)?;
-        let bytes = match self.pre_copy.take() {
-            Some(copy) if copy.is_to(Some(file)).map_err(RamError::Write)? => {
-                copy.finish(&self.memory).map_err(RamError::Write)?
-            }
+        match self.pre_copy.take() {
+            Some(copy) if copy.is_to(file).map_err(RamError::Write)? => copy.finish(&self.memory),
             _ => {
                 self.empty(file)?;
-                sparse::write(&self.memory, self.content()?.runs(), file).map_err(RamError::Write)?
+                sparse::write(&self.memory, self.content()?.runs(), file)
             }
-        };
-        if self.options.track_writes {
-            self.begin_tracking(vm)?;
         }
-        self.begin_interval(id);
-        Ok(Written { parent: None, extents: vec![], bytes })
-    }
-
-    /// Writes the pages that changed since the last snapshot to `file`, which becomes the memory file of
-    /// snapshot `id`.
-    ///
-    /// # Errors
-    /// There is no earlier snapshot, or as [`Self::write_full`].
-    pub fn write_diff(&mut self, vm: &Vm, file: &File, id: Id) -> Result<Written, RamError> {
-        if !self.tracked && !self.options.track_writes {
-            return Err(RamError::NotTracked);
-        }
-        let parent = self.snapshot.ok_or(RamError::NoSnapshot)?;
-        self.collect(vm)?;
-        self.empty(file)?;
-        let extents = self.since.extents();
-        let bytes = sparse::write(&self.memory, extents.iter().copied(), file).map_err(RamError::Write)?;
-        self.begin_interval(id);
-        Ok(Written { parent: Some(parent), extents, bytes })
-    }
-
-    fn begin_interval(&mut self, id: Id) {
-        self.snapshot = Some(id);
-        self.since.clear();
+        .map_err(RamError::Write)
     }
 
     fn empty(&self, file: &File) -> Result<(), RamError> {
         file.set_len(0).and_then(|()| file.set_len(sparse::size(&self.memory))).map_err(RamError::Write)
-    }
-
-    /// Freezes memory, so that children can share it. `state` is the state file of the fork, and `id` its id.
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub fn freeze(&mut self, vm: &Vm, state: &Arc<File>, id: Id) -> Result<Frozen, RamError> {
-        self.collect(vm)?;
-        if let Origin::Base(base) = &self.origin {
-            let base = base.clone();
-            let file = self.new_file()?;
-            let extents = self.own.extents();
-            let bytes =
-                sparse::write(&self.memory, extents.iter().copied(), &file).map_err(RamError::Write)?;
-            super::seal(&file).map_err(RamError::Write)?;
-            let written = Written { parent: Some(base.id), extents, bytes };
-            return Ok(Frozen { written, memory: file, base: Some(base) });
-        }
-        let (memory, bytes) = if let Origin::Own(file) = &self.origin {
-            let file = file.clone();
-            self.map_frozen(&file, 0, u64::MAX)?;
-            (file, 0)
-        } else {
-            let moved = match self.pre_copy.take().filter(|copy| copy.for_fork) {
-                Some(copy) => {
-                    let bytes = copy.finish(&self.memory).map_err(RamError::Write)?;
-                    self.map_frozen(&copy.file, 0, u64::MAX)?;
-                    (copy.file, bytes)
-                }
-                None => {
-                    let file = self.new_file()?;
-                    let bytes = self.move_to(&file)?;
-                    (file, bytes)
-                }
-            };
-            self.images = Images::default();
-            self.keep_overlay(Overlay::default(), None);
-            moved
-        };
-        self.freeze_own(vm, &memory)?;
-        self.origin = Origin::Base(Base { state: state.clone(), memory: memory.clone(), id });
-        let written = Written { parent: None, extents: vec![], bytes };
-        Ok(Frozen { written, memory, base: None })
-    }
-
-    fn new_file(&self) -> Result<Arc<File>, RamError> {
-        let file = memory_file(sparse::size(&self.memory), false).map_err(MemoryError::Create)?;
-        Ok(Arc::new(file))
-    }
-
-    /// Copies anonymous memory to `file` and maps the file in its place, piece by piece. At most one piece
-    /// exists twice at any time, so a limit on memory that was enough before still is. Returns the number of
-    /// bytes copied.
-    ///
-    /// If a copy fails, only a part of memory has moved. All content is still there, and the next fork finds
-    /// it: the kernel reports pages of a memfd as resident, like anonymous ones. So the VM can continue, and
-    /// the next fork starts over.
-    fn move_to(&mut self, file: &File) -> Result<u64, RamError> {
-        let pages = self.content()?;
-        let (mut bytes, mut at, size) = (0, 0, sparse::size(&self.memory));
-        while at < size {
-            let end = size.min(at + MOVE_PIECE);
-            let copied = sparse::write(&self.memory, pages.within(at / 4096, end / 4096), file);
-            bytes += copied.map_err(RamError::Write)?;
-            self.map_frozen(file, at, end)?;
-            at = end;
-        }
-        Ok(bytes)
-    }
-
-    /// Maps bytes `from` to `to` of the file over guest memory that has the same content. Later writes do not
-    /// change the file.
-    fn map_frozen(&self, file: &File, from: u64, to: u64) -> Result<(), RamError> {
-        overlay::map_over(&self.memory, file, from, to)
-            .map_err(|source| RamError::Freeze { call: "mmap", source })
-    }
-
-    /// Seals the file, which is mapped: from now on the VM keeps its writes to itself.
-    fn freeze_own(&mut self, vm: &Vm, file: &File) -> Result<(), RamError> {
-        advise(&self.memory, self.options);
-        // SAFETY: an fcntl on a descriptor that we own, with an integer argument.
-        if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, F_SEAL_FUTURE_WRITE) } != 0 {
-            let source = io::Error::last_os_error();
-            return Err(RamError::Freeze { call: "seal", source });
-        }
-        self.begin_tracking(vm)?;
-        self.own.clear();
-        Ok(())
     }
 
     /// Starts to record writes, unless they are recorded already. vhost-net follows after a pause.
@@ -429,10 +239,7 @@ impl Ram {
         vm.set_memory(&self.memory, true)?;
         track(&self.memory);
         self.tracked = true;
-        let pages = sparse::size(&self.memory) / 4096;
-        (self.own, self.since) = (Pages::new(pages), Pages::new(pages));
-        // What was written between the last snapshot and now is unknown, so no diff can be based on it.
-        self.snapshot = None;
+        self.own = Pages::new(sparse::size(&self.memory) / 4096);
         Ok(())
     }
 
@@ -441,7 +248,7 @@ impl Ram {
     /// costs next to nothing.
     pub fn end_tracking(&mut self, vm: &Vm) {
         let is_copied = self.pre_copy.is_some() || self.unsent.is_some();
-        let needed = is_copied || self.options.track_writes || matches!(self.origin, Origin::Base(_));
+        let needed = is_copied || matches!(self.origin, Origin::Base(_));
         if self.tracked && !needed {
             // If this fails, KVM continues to record writes, which only costs the guest time.
             let _ = vm.set_memory(&self.memory, false);
@@ -450,48 +257,8 @@ impl Ram {
     }
 }
 
-/// Bytes that are moved to a file at a time, a multiple of the largest page of anonymous memory.
-const MOVE_PIECE: u64 = 8 << 20;
-/// Seal that forbids all writes to a file, except through shared mappings that exist already. That of the VM
-/// has been replaced by a private one.
-const F_SEAL_FUTURE_WRITE: libc::c_int = 0x0010;
-
 fn track(memory: &GuestMemory) {
     for region in memory.iter() {
         region.bitmap().map().track(usize::try_from(region.len()).unwrap_or(0));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use vm_memory::{Bytes, GuestAddress};
-
-    use super::*;
-    use crate::layout::MIB;
-
-    #[test]
-    fn memory_that_was_moved_only_partly_is_intact_and_can_be_moved_later() {
-        let memory = crate::memory::create(24).unwrap();
-        let mut ram = Ram::new(&memory, None, MemoryConfig::default());
-        let places = [0, 4 * MIB, 8 * MIB - 8, 8 * MIB, 17 * MIB, 24 * MIB - 8].map(GuestAddress);
-        let check = || places.map(|at| memory.read_obj::<u64>(at).unwrap()) == places.map(|at| at.0 + 1);
-        places.iter().for_each(|at| memory.write_obj(at.0 + 1, *at).unwrap());
-        // This file cannot grow, so only the first piece has room.
-        let small = memory_file(8 * MIB, false).unwrap();
-        let error = ram.move_to(&small).unwrap_err();
-        assert!(matches!(error, RamError::Write(_)), "{error}");
-        drop(small);
-        assert!(check());
-        let file = memory_file(24 * MIB, false).unwrap();
-        assert_eq!(ram.move_to(&file).unwrap(), 6 * 4096);
-        assert!(check());
-        // What is written now stays out of the file.
-        memory.write_obj(7u64, places[4]).unwrap();
-        use std::os::unix::fs::FileExt;
-        for at in places {
-            let mut word = [0; 8];
-            file.read_exact_at(&mut word, at.0).unwrap();
-            assert_eq!(u64::from_le_bytes(word), at.0 + 1);
-        }
     }
 }

@@ -37,20 +37,16 @@ blixard-vmm run --kernel PATH    run a VM on this terminal; paths are opened bef
     [--balloon MIB[,oom][,reporting][,hinting][,statistics=SECONDS]] [--fs TAG,SOCKET]...
     [--guest CONFIG] [--control PATH] [--boot-timer] [--no-stdin] [--log-syscalls]
     [--cpu BASELINE] [--track-writes] [--write-rings] [--huge-pages] [--thp] [--merge] [--fork-ready]
-blixard-vmm run --restore STATE,MEMORY [--base STATE,MEMORY]...
-    restore a VM from a snapshot, with devices as above; a diff needs its base snapshots, oldest first
-    [--userfault] [--working-set PATH] [--clock-went-on] [--paused]
+blixard-vmm run --restore STATE,MEMORY [--working-set PATH] [--clock-went-on] [--paused]
+    restore a VM from a snapshot, with devices as above; any number of VMs can share one snapshot
 blixard-vmm run --incoming SOCKET --control PATH [--paused]
     receive a VM on the Unix socket SOCKET and run it; vCPUs, memory and devices are given as for its source
 blixard-vmm migrate CONTROL SOCKET [--verify]
     move the VM to the VMM at SOCKET, without its disks, and end it here; --verify compares all memory
-blixard-vmm snapshot CONTROL STATE MEMORY [--diff|--pre-copy]
+blixard-vmm snapshot CONTROL STATE MEMORY [--pre-copy]
     write a snapshot of the VM with the control socket CONTROL; --pre-copy shortens its pause to milliseconds
-blixard-vmm fork CONTROL COUNT [OPTIONS]
-    start COUNT copies of that VM, with devices as for run; their socket names end in .0, .1 and so on;
-    the host briefly needs twice the VM's memory
 blixard-vmm working-set CONTROL FILE
-    write the list of pages that the guest used since it was restored with --userfault
+    write the list of pages that the guest has written since it was restored with --track-writes
 blixard-vmm cpu-baseline [--name NAME] [FILE]...
     print the processor features that this host offers to guests, or those that the baselines in the files share
 blixard-vmm pause|resume|status|stats|kill CONTROL

@@ -1,7 +1,7 @@
-//! The options of `run` and `fork`, from which the same configuration is built that an agent sends.
+//! The options of `run`, from which the same configuration is built that an agent sends.
 
 use std::fs::File;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 
 use blixard_vmm::Descriptors;
@@ -43,11 +43,10 @@ pub struct Options {
     boot_timer: bool,
     no_stdin: bool,
     log_syscalls: bool,
-    /// State and memory files: the bases of a diff, oldest first, then the snapshot itself.
-    snapshots: Vec<(String, String)>,
+    /// Paths of the state file and the memory file.
+    snapshot: Option<(String, String)>,
     /// Path of the socket on which the VM is received.
     incoming: Option<String>,
-    paging: Paging,
     working_set: Option<String>,
     clock_went_on: bool,
     paused: bool,
@@ -58,9 +57,6 @@ pub struct Options {
     guest: Option<String>,
 }
 
-/// The opened state and memory files of the bases, oldest first, then those of the snapshot itself.
-pub type Snapshots = Vec<(OwnedFd, OwnedFd)>;
-
 impl Options {
     /// Parses the arguments of `run`.
     ///
@@ -70,7 +66,6 @@ impl Options {
         let cmdline = "console=ttyS0 reboot=k panic=-1".to_owned();
         let mut options = Self { vcpus: 1, memory: 128, cmdline, ..Self::default() };
         let mut words = words.iter();
-        let mut bases = 0;
         while let Some(word) = words.next() {
             let mut value =
                 || words.next().map(|w| (*w).to_owned()).ok_or(format!("{word}: value is missing"));
@@ -95,19 +90,14 @@ impl Options {
                     let (path, cid) = text.rsplit_once(',').ok_or(format!("{word}: PATH,CID expected"))?;
                     options.vsock = Some((path.to_owned(), number(word, cid)?));
                 }
-                "--restore" | "--base" => {
+                "--restore" => {
                     let text = value()?;
                     let files = text.split_once(',').ok_or(format!("{word}: STATE,MEMORY expected"))?;
-                    let files = (files.0.to_owned(), files.1.to_owned());
-                    // Bases go before the snapshot, wherever `--restore` stands on the command line.
-                    let at = if *word == "--base" { bases } else { options.snapshots.len() };
-                    bases += usize::from(*word == "--base");
-                    options.snapshots.insert(at, files);
+                    options.snapshot = Some((files.0.to_owned(), files.1.to_owned()));
                 }
                 "--incoming" => options.incoming = Some(value()?),
                 "--cpu" => options.cpu = Some(value()?),
                 "--guest" => options.guest = Some(value()?),
-                "--userfault" => options.paging = Paging::Userfault,
                 "--working-set" => options.working_set = Some(value()?),
                 "--clock-went-on" => options.clock_went_on = true,
                 "--paused" => options.paused = true,
@@ -126,14 +116,14 @@ impl Options {
             }
         }
         if options.incoming.is_some() {
-            let fits = options.control.is_some() && options.kernel.is_none() && options.snapshots.is_empty();
+            let fits = options.control.is_some() && options.kernel.is_none() && options.snapshot.is_none();
             let problem = "--incoming needs --control, and excludes --kernel and --restore";
             return if fits { Ok(options) } else { Err(problem.into()) };
         }
-        match (&options.kernel, options.snapshots.len() - bases) {
-            (None, 1) | (Some(_), 0) if options.kernel.is_none() || bases == 0 => Ok(options),
-            (None, 0) => Err("--kernel or --restore is missing".into()),
-            _ => Err("give either --kernel, or one --restore with its --base snapshots".into()),
+        match (&options.kernel, &options.snapshot) {
+            (None, None) => Err("--kernel or --restore is missing".into()),
+            (Some(_), Some(_)) => Err("give either --kernel or --restore".into()),
+            _ => Ok(options),
         }
     }
 
@@ -147,25 +137,6 @@ impl Options {
         self.log_syscalls
     }
 
-    /// Parses the arguments of `fork`: the devices for the children of a running VM.
-    ///
-    /// # Errors
-    /// Names the wrong argument and says what is wrong with it.
-    pub fn parse_for_fork(words: &[&str]) -> Result<Self, String> {
-        // The VM passes the snapshot files as descriptors, so these names are never opened.
-        Self::parse(&[words, &["--restore", "-,-"]].concat())
-    }
-
-    /// The same options for child `number`, which is appended to the names of its sockets.
-    pub fn for_child(&self, number: usize) -> Self {
-        let name = |path: &String| format!("{path}.{number}");
-        Self {
-            control: self.control.as_ref().map(name),
-            vsock: self.vsock.as_ref().map(|(path, cid)| (name(path), *cid)),
-            ..self.clone()
-        }
-    }
-
     /// Opens all files, sockets and devices.
     ///
     /// # Errors
@@ -173,23 +144,16 @@ impl Options {
     // Out of line, so that a VM does not keep its stack.
     #[inline(never)]
     pub fn open(&self) -> Result<(VmConfig, Descriptors), ExitReason> {
-        let mut snapshots = vec![];
-        for (state, memory) in &self.snapshots {
-            snapshots.push((open(state, true)?, open(memory, true)?));
-        }
-        let config = self.open_with(snapshots)?;
-        // SAFETY: `open_with` gave up ownership of these descriptors, which are distinct.
+        let config = self.configure()?;
+        // SAFETY: `configure` gave up ownership of these descriptors, which are distinct.
         let given = unsafe { Descriptors::inherit(&config.descriptors) };
         given
             .map(|given| (config, given))
             .map_err(|error| ExitReason::Internal { detail: blixard_vmm::chain(&error) })
     }
 
-    /// Opens everything except the files of snapshots. The caller owns the descriptors in the configuration.
-    ///
-    /// # Errors
-    /// Something cannot be opened, or the configuration is invalid.
-    pub fn open_with(&self, snapshots: Snapshots) -> Result<VmConfig, ExitReason> {
+    /// The caller owns the descriptors in the configuration.
+    fn configure(&self) -> Result<VmConfig, ExitReason> {
         let mut opened = Opened::default();
         if self.no_stdin {
             let null = open("/dev/null", true)?;
@@ -214,7 +178,7 @@ impl Options {
         if let Some(path) = &self.kernel {
             config.kernel = opened.keep("kernel", open(path, true)?);
         }
-        self.restore(&mut config, snapshots, &mut opened)?;
+        self.restore(&mut config, &mut opened)?;
         if let Some(path) = &self.initramfs {
             config.initramfs = Some(opened.keep("initramfs", open(path, true)?));
         }
@@ -269,41 +233,27 @@ impl Options {
         Ok(config)
     }
 
-    fn restore(
-        &self,
-        config: &mut VmConfig,
-        snapshots: Snapshots,
-        opened: &mut Opened,
-    ) -> Result<(), ExitReason> {
-        let mut files = vec![];
-        for (number, (state, memory)) in snapshots.into_iter().enumerate() {
-            let state = File::from(state);
-            let machine = State::read_from(&state).and_then(|mut s| s.take("machine", Machine::restore));
-            let machine = machine.map_err(|e| ExitReason::BadConfig { detail: blixard_vmm::chain(&e) })?;
-            config.vcpus = machine.vcpus;
-            config.memory_mib = u32::try_from(machine.memory >> 20).unwrap_or(u32::MAX);
-            let state = opened.keep(&format!("state{number}"), state.into());
-            files.push(SnapshotFiles { state, memory: opened.keep(&format!("memory{number}"), memory) });
-        }
-        let Some(snapshot) = files.pop() else { return Ok(()) };
+    fn restore(&self, config: &mut VmConfig, opened: &mut Opened) -> Result<(), ExitReason> {
+        let Some((state, memory)) = &self.snapshot else { return Ok(()) };
+        let (state, memory) = (File::from(open(state, true)?), open(memory, true)?);
+        let machine = State::read_from(&state).and_then(|mut s| s.take("machine", Machine::restore));
+        let machine = machine.map_err(|e| ExitReason::BadConfig { detail: blixard_vmm::chain(&e) })?;
+        config.vcpus = machine.vcpus;
+        config.memory_mib = u32::try_from(machine.memory >> 20).unwrap_or(u32::MAX);
+        let snapshot = SnapshotFiles {
+            state: opened.keep("state", state.into()),
+            memory: opened.keep("memory", memory),
+        };
         let working_set = match &self.working_set {
             Some(path) => Some(opened.keep("working-set", open(path, true)?)),
             None => None,
-        };
-        // Kernels before 6.1 have only the system call, which the VMM uses if it gets no device.
-        let device = "/dev/userfaultfd";
-        let userfaultfd = if self.paging == Paging::Userfault && std::path::Path::new(device).exists() {
-            Some(opened.keep("userfaultfd", open(device, false)?))
-        } else {
-            None
         };
         config.restore = Some(RestoreConfig {
             template: false,
             same_vm: false,
             snapshot,
-            bases: files,
-            paging: self.paging,
-            userfaultfd,
+            bases: [],
+            paging: Paging::Map,
             working_set,
             clock_went_on: self.clock_went_on,
             paused: self.paused,

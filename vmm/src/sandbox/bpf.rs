@@ -342,10 +342,10 @@ const fn numbers(tables: &[&[Row]]) -> ([i64; CALLS_MAX], usize) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::filters::{IO, PAGER, SETUP, VCPU};
+    use super::super::filters::{IO, SETUP, VCPU};
     use super::super::{
-        PASSTHROUGH_SETUP, PASSTHROUGH_VCPU, PROGRAM_IO, PROGRAM_PAGER, PROGRAM_PASSTHROUGH_SETUP,
-        PROGRAM_PASSTHROUGH_VCPU, PROGRAM_SETUP, PROGRAM_VCPU,
+        PASSTHROUGH_SETUP, PASSTHROUGH_VCPU, PROGRAM_IO, PROGRAM_PASSTHROUGH_SETUP, PROGRAM_PASSTHROUGH_VCPU,
+        PROGRAM_SETUP, PROGRAM_VCPU,
     };
     use super::*;
     use proptest::prelude::*;
@@ -384,14 +384,13 @@ mod tests {
         })
     }
 
-    fn programs() -> [(&'static [sock_filter], Vec<&'static [Row]>); 6] {
+    fn programs() -> [(&'static [sock_filter], Vec<&'static [Row]>); 5] {
         [
             (PROGRAM_IO, vec![IO]),
             (PROGRAM_VCPU, vec![VCPU]),
-            (PROGRAM_PAGER, vec![PAGER]),
             (PROGRAM_PASSTHROUGH_VCPU, vec![VCPU, PASSTHROUGH_VCPU]),
             (PROGRAM_PASSTHROUGH_SETUP, vec![SETUP, IO, VCPU, PASSTHROUGH_SETUP, PASSTHROUGH_VCPU]),
-            (PROGRAM_SETUP, vec![SETUP, IO, VCPU, PAGER]),
+            (PROGRAM_SETUP, vec![SETUP, IO, VCPU]),
         ]
     }
 

@@ -65,13 +65,6 @@ const KVM_GET_VCPU_EVENTS: u64 = 0x8040_AE9F;
 const KVM_GET_MSRS: u64 = 0xC008_AE88;
 const KVM_GET_TSC_KHZ: u64 = 0xAEA3;
 const KVM_KVMCLOCK_CTRL: u64 = 0xAEAD;
-const UFFD_NEW: u64 = 0xAA00;
-const UFFDIO_API: u64 = 0xC018_AA3F;
-const UFFDIO_REGISTER: u64 = 0xC020_AA00;
-const UFFDIO_COPY: u64 = 0xC028_AA03;
-const UFFDIO_ZEROPAGE: u64 = 0xC020_AA04;
-const UFFDIO_WAKE: u64 = 0x8010_AA02;
-const F_ADD_SEALS: u64 = 1033;
 const RWF_NOWAIT: u64 = 8;
 const TCSETS: u64 = 0x5402;
 const BLKDISCARD: u64 = 0x1277;
@@ -183,10 +176,6 @@ pub const SETUP: &[Row] = &[
     ioctl!(KVM_GET_DEVICE_ATTR),         // restore: the offset of a time stamp counter, as the next one
     ioctl!(KVM_SET_DEVICE_ATTR),
     ioctl!(KVM_GET_MSR_FEATURE_INDEX_LIST), // a spare
-    ioctl!(UFFD_NEW),                    // restore by page faults, as the next ones
-    ioctl!(UFFDIO_API),
-    ioctl!(UFFDIO_REGISTER),
-    unseen(any(libc::SYS_userfaultfd), "a host without /dev/userfaultfd"),
     any(libc::SYS_memfd_create),         // guest memory
     any(libc::SYS_fcntl),                // seals of it; flags of descriptors
     any(libc::SYS_pread64),              // kernel, initramfs and init
@@ -281,13 +270,11 @@ pub const IO: &[Row] = &[
     ioctl!(KVM_GET_CLOCK),               // snapshot
     ioctl!(KVM_GET_DIRTY_LOG),           // snapshot: pages that the guest wrote
     unseen(ioctl!(KVM_RESET_DIRTY_RINGS), RINGS),
-    ioctl!(KVM_SET_USER_MEMORY_REGION),  // snapshot, fork: KVM starts or stops to log writes
+    ioctl!(KVM_SET_USER_MEMORY_REGION),  // snapshot: KVM starts or stops to log writes
     any(libc::SYS_lseek),                // snapshot: where the memory file has data
-    any(libc::SYS_mincore),              // snapshot, fork: which pages of anonymous memory are there
-    any(libc::SYS_sysinfo),              // snapshot, fork: whether the host swaps
+    any(libc::SYS_mincore),              // snapshot: which pages of anonymous memory are there
+    any(libc::SYS_sysinfo),              // snapshot: whether the host swaps
     any(libc::SYS_fstat),                // blk: another size or backing; snapshot: passed files must be regular
-    any(libc::SYS_memfd_create),         // fork: state and memory that children get
-    only(libc::SYS_fcntl, &[(1, F_ADD_SEALS, Only::Equal)]), // fork: seals what children share
 ];
 
 /// A vCPU thread.
@@ -347,32 +334,4 @@ pub const PASSTHROUGH_VCPU: &[Row] = &[
     any(libc::SYS_pwrite64),
     ioctl!(VFIO_DEVICE_SET_IRQS as u64),
     ioctl!(KVM_SET_USER_MEMORY_REGION),  // the guest moves a BAR, or turns it off
-];
-
-/// The thread that handles page faults.
-#[rustfmt::skip]
-pub const PAGER: &[Row] = &[
-    ioctl!(UFFDIO_COPY),
-    unseen(ioctl!(UFFDIO_ZEROPAGE), "a page that the VM gave back before"),
-    unseen(ioctl!(UFFDIO_WAKE), "two vCPUs that touch a page at once"),
-    any(libc::SYS_read),                 // faults
-    any(libc::SYS_poll),
-    any(libc::SYS_pread64),              // the memory file
-    unseen(any(libc::SYS_lseek), "a page that is zero in the memory file"),
-    unseen(any(libc::SYS_write), "the memory file ends too early"),
-    unseen(any(libc::SYS_writev), "a panic's message"),
-    unseen(any(libc::SYS_futex), "a lock that another thread holds; as write"),
-    unseen(any(libc::SYS_restart_syscall), STOPPED),
-    unseen(any(libc::SYS_rt_sigprocmask), ABORT),
-    unseen(any(libc::SYS_tkill), ABORT),
-    unseen(any(libc::SYS_gettid), ABORT),
-    unseen(any(libc::SYS_exit), "the thread ends when it cannot continue"),
-    unseen(any(libc::SYS_exit_group), "after a forbidden call"),
-    unseen(any(libc::SYS_close), "as exit"),
-    unseen(only(libc::SYS_fcntl, &[(1, 1, Only::Equal)]), "as exit"),
-    unseen(any(libc::SYS_brk), ALLOCATOR),
-    unseen(any(libc::SYS_munmap), ALLOCATOR),
-    unseen(any(libc::SYS_mremap), ALLOCATOR),
-    unseen(any(libc::SYS_madvise), ALLOCATOR),
-    unseen(only(libc::SYS_mmap, &[(2, EXECUTABLE, Only::Without)]), ALLOCATOR),
 ];

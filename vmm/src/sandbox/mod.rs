@@ -5,7 +5,7 @@
 //!     │ enter()                                    before there are threads
 //!     ▼
 //!   set-up: no path or socket can be opened, no program executed; uses descriptors of the configuration
-//!     │ enter_io(), enter_vcpu(), enter_pager()    each thread for itself
+//!     │ enter_io(), enter_vcpu()                   each thread for itself
 //!     ▼
 //!   run: only few kinds of new descriptors, such as event counters
 //! ```
@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use libc::sock_filter;
 
 use bpf::Assembler;
-use filters::{IO, PAGER, PASSTHROUGH_SETUP, PASSTHROUGH_VCPU, SETUP, VCPU};
+use filters::{IO, PASSTHROUGH_SETUP, PASSTHROUGH_VCPU, SETUP, VCPU};
 
 /// Why the sandbox cannot be entered.
 #[derive(Debug, thiserror::Error)]
@@ -61,10 +61,9 @@ macro_rules! program {
 }
 
 // KVM_RUN is the first row of `VCPU`, so programs that allow it compare it before all other ioctls.
-program!(PROGRAM_SETUP, &[VCPU, IO, SETUP, PAGER]);
+program!(PROGRAM_SETUP, &[VCPU, IO, SETUP]);
 program!(PROGRAM_IO, &[IO]);
 program!(PROGRAM_VCPU, &[VCPU]);
-program!(PROGRAM_PAGER, &[PAGER]);
 program!(PROGRAM_PASSTHROUGH_SETUP, &[VCPU, PASSTHROUGH_VCPU, IO, SETUP, PASSTHROUGH_SETUP]);
 program!(PROGRAM_PASSTHROUGH_VCPU, &[VCPU, PASSTHROUGH_VCPU]);
 
@@ -125,14 +124,6 @@ pub fn enter_vcpu(log_only: bool) -> Result<(), SandboxError> {
     )
 }
 
-/// Applies the filter of the thread that handles page faults to the calling thread.
-///
-/// # Errors
-/// As [`enter_io`].
-pub fn enter_pager(log_only: bool) -> Result<(), SandboxError> {
-    apply("the pager thread", PROGRAM_PAGER, log_only)
-}
-
 fn apply(phase: &'static str, program: &[sock_filter], log_only: bool) -> Result<(), SandboxError> {
     /// `SECCOMP_SET_MODE_FILTER`.
     const SET_FILTER: libc::c_ulong = 1;
@@ -158,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_system_call_with_several_rows_has_conditions_in_each() {
-        for table in [SETUP, IO, VCPU, PAGER] {
+        for table in [SETUP, IO, VCPU] {
             for row in table {
                 let same: Vec<_> = table.iter().filter(|other| other.call == row.call).collect();
                 assert!(same.len() == 1 || same.iter().all(|r| !r.only.is_empty()), "call {}", row.call);

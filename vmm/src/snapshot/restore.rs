@@ -8,10 +8,9 @@ mod mapping;
 mod same_vm;
 
 use std::fs::File;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
+use blixard_vmm_api::snapshot::{MemoryConfig, RestoreConfig};
 use kvm_bindings::kvm_clock_data;
 use kvm_ioctls::VcpuFd;
 
@@ -26,7 +25,7 @@ use crate::arch::x86_64::cpuid::Template;
 use crate::arch::x86_64::vcpu_state::{VcpuState, VcpuStateError};
 use crate::arch::x86_64::{capabilities, tsc};
 use crate::bus::Bus;
-use crate::descriptors::{DescriptorError, Descriptors};
+use crate::descriptors::Descriptors;
 use crate::device_id::DeviceId;
 use crate::kvm::Vm;
 use crate::layout::MIB;
@@ -41,36 +40,22 @@ pub struct Restore {
     state: State,
     machine: Machine,
     memory: Memory,
-    /// Files of the full snapshot and the diffs on top, oldest first. The last ones are those of the snapshot
-    /// itself.
-    layers: Vec<Layer>,
+    /// The memory file. A VM that is received has none.
+    file: Option<Arc<File>>,
     working_set: WorkingSet,
     clock_went_on: bool,
     is_template: bool,
     options: MemoryConfig,
-    paging: Paging,
-    userfaultfd: Option<OwnedFd>,
-}
-
-/// The files of a snapshot, and what it says of its memory.
-struct Layer {
-    state: Arc<File>,
-    file: Arc<File>,
-    memory: Memory,
-}
-
-fn take(files: &SnapshotFiles, given: &mut Descriptors) -> Result<(File, File), DescriptorError> {
-    Ok((given.take(&files.state)?.into(), given.take(&files.memory)?.into()))
 }
 
 fn sections(state: &mut State) -> Result<(Machine, Memory), FileError> {
     let machine = state.take("machine", Machine::restore)?;
-    let memory = state.take("memory", |from| Memory::restore(from, machine.memory / 4096))?;
+    let memory = state.take("memory", Memory::restore)?;
     Ok((machine, memory))
 }
 
 impl Restore {
-    /// Reads the state files and compares them with each other and with the configuration.
+    /// Reads the state file and compares it with the memory file and the configuration.
     ///
     /// # Errors
     /// They are refused, or do not belong together.
@@ -81,34 +66,15 @@ impl Restore {
         memory_mib: u32,
         options: MemoryConfig,
     ) -> Result<Self, RestoreError> {
-        let mut layers: Vec<Layer> = vec![];
-        for files in &config.bases {
-            let (state, file) = take(files, given)?;
-            let (_, memory) = sections(&mut State::read_from(&state)?)?;
-            layers.push(Layer { state: Arc::new(state), file: Arc::new(file), memory });
-        }
-        let (file, memory_file) = take(&config.snapshot, given)?;
-        let mut state = State::read_from(&file)?;
+        let mut state = State::read_from(&given.take(&config.snapshot.state)?.into())?;
+        let file = Some(Arc::new(given.take(&config.snapshot.memory)?.into()));
         let (machine, memory) = sections(&mut state)?;
-        layers.push(Layer { state: Arc::new(file), file: Arc::new(memory_file), memory: memory.clone() });
         let working_set = match &config.working_set {
             Some(name) => WorkingSet::read_from(&given.take(name)?.into(), machine.memory / 4096)?,
             None => WorkingSet::default(),
         };
-        let userfaultfd = config.userfaultfd.as_ref().map(|name| given.take(name)).transpose()?;
-        let (clock_went_on, paging, is_template) = (config.clock_went_on, config.paging, config.template);
-        let restore = Self {
-            state,
-            machine,
-            memory,
-            layers,
-            working_set,
-            clock_went_on,
-            is_template,
-            options,
-            paging,
-            userfaultfd,
-        };
+        let (clock_went_on, is_template) = (config.clock_went_on, config.template);
+        let restore = Self { state, machine, memory, file, working_set, clock_went_on, is_template, options };
         restore.check(vcpus, u64::from(memory_mib) * MIB)?;
         Ok(restore)
     }
@@ -123,20 +89,8 @@ impl Restore {
             let what = format!("{} bytes of memory, {memory} are configured", saved_memory);
             return Err(RestoreError::Machine(what));
         }
-        let mut before = None;
-        for layer in &self.layers {
-            if layer.memory.parent != before {
-                let show = |id: Option<super::Id>| id.map_or("nothing".to_owned(), |id| id.to_string());
-                let what = format!(
-                    "snapshot {} is based on {}, not on {}",
-                    layer.memory.id,
-                    show(layer.memory.parent),
-                    show(before)
-                );
-                return Err(RestoreError::MemoryFile(what));
-            }
-            before = Some(layer.memory.id);
-            let metadata = layer.file.metadata().map_err(RestoreError::ReadMemory)?;
+        if let Some(file) = &self.file {
+            let metadata = file.metadata().map_err(RestoreError::ReadMemory)?;
             if !metadata.is_file() || metadata.len() != memory {
                 let what = format!("{} bytes, the snapshot has {memory} bytes of memory", metadata.len());
                 return Err(RestoreError::MemoryFile(what));

@@ -7,7 +7,6 @@ use crate::arch::x86_64::vcpu_state::VcpuStateError;
 use crate::descriptors::DescriptorError;
 use crate::kvm::KvmError;
 use crate::memory::MemoryError;
-use crate::memory::userfault::UserfaultError;
 
 /// Why a snapshot is refused.
 #[derive(Debug, thiserror::Error)]
@@ -51,9 +50,6 @@ pub enum RestoreError {
         /// Frequency of this host.
         host: u32,
     },
-    /// Page faults cannot be handled.
-    #[error(transparent)]
-    Userfault(#[from] UserfaultError),
     /// The VM's clock cannot be restored.
     #[error("snapshot: section clock")]
     Clock(#[source] KvmError),

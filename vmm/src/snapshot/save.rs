@@ -10,7 +10,7 @@ use super::file::{FileError, StateWriter};
 use super::sections::{Machine, Memory};
 use crate::bus::Bus;
 use crate::kvm::KvmError;
-use crate::memory::ram::{RamError, Written};
+use crate::memory::ram::RamError;
 use crate::vcpu::VcpuError;
 use crate::worker::{Guest, Slot};
 
@@ -91,7 +91,7 @@ pub struct Parts<'a> {
 
 impl Parts<'_> {
     /// The state of snapshot `id`, whose memory is already written.
-    pub fn state(&self, id: Id, memory: &Written) -> StateWriter {
+    pub fn state(&self, id: Id) -> StateWriter {
         let mut state = StateWriter::default();
         let mut section = |name: &str, save: &dyn Fn(&mut Writer)| {
             let mut fields = Writer::new();
@@ -105,7 +105,7 @@ impl Parts<'_> {
             devices: self.slots.iter().map(|slot| slot.name.clone()).collect(),
         };
         section("machine", &|to| machine.save(to));
-        let memory = Memory { id, parent: memory.parent, extents: memory.extents.clone() };
+        let memory = Memory { id };
         section("memory", &|to| memory.save(to));
         (self.processor.sections)(&mut section);
         section("serial", &|to| self.bus.serial.save(to));
@@ -134,18 +134,12 @@ impl Parts<'_> {
     }
 }
 
-/// Writes the `state` of snapshot `id`, whose memory is `written`.
+/// Writes the `state` of snapshot `id`, whose memory file has got `memory_bytes`.
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write(state: StateWriter, id: Id, written: &Written, file: &File) -> Result<SnapshotMade, SaveError> {
-    Ok(SnapshotMade {
-        id: id.to_string(),
-        parent: written.parent.map(|parent| parent.to_string()),
-        memory_bytes: written.bytes,
-        state_bytes: state.write_to(file)?,
-        pause_us: None,
-    })
+pub fn write(state: StateWriter, id: Id, memory_bytes: u64, file: &File) -> Result<SnapshotMade, SaveError> {
+    Ok(SnapshotMade { id: id.to_string(), memory_bytes, state_bytes: state.write_to(file)?, pause_us: None })
 }
 
 /// Name of the section of a device.

@@ -8,6 +8,7 @@ use crate::memory::pages::{EXTENTS_MAX, Extent};
 const DEVICES_MAX: usize = crate::pci::FUNCTIONS_MAX;
 /// Longest name of a device in bytes.
 const DEVICE_NAME_MAX: usize = 28;
+const DIFF_BYTES: usize = 21;
 
 /// Section `machine`: what must be the same in a restored VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,34 +56,26 @@ impl Machine {
 pub struct Memory {
     /// The snapshot's id.
     pub id: Id,
-    /// What it is based on; a full snapshot is based on nothing.
-    pub parent: Option<Id>,
-    /// For a diff: the pages in the file; all others are the parent's.
-    pub extents: Vec<Extent>,
 }
 
 impl Memory {
     /// Writes the section.
     pub fn save(&self, to: &mut Writer) {
         to.raw(&self.id.0);
-        to.bool(self.parent.is_some());
-        to.raw(&self.parent.unwrap_or(Id([0; 16])).0);
-        save_extents(&self.extents, to);
+        // The format has room for the parent and the extents of a diff.
+        to.raw(&[0; DIFF_BYTES]);
     }
 
-    /// Reads the section of a memory of `pages` pages.
+    /// Reads the section.
     ///
     /// # Errors
-    /// It is cut off, or extents are out of order, overlap or lie outside.
-    pub fn restore(from: &mut Reader<'_>, pages: u64) -> Result<Self, Invalid> {
+    /// It is cut off, or is that of a diff.
+    pub fn restore(from: &mut Reader<'_>) -> Result<Self, Invalid> {
         let id = Id(from.array("id")?);
-        let is_diff = from.bool("diff")?;
-        let parent = Id(from.array("parent")?);
-        let extents = extents(from, pages)?;
-        if !is_diff && !extents.is_empty() {
-            return Err(Invalid::Mismatch("a full snapshot has extents".into()));
+        if from.array("diff")? != [0; DIFF_BYTES] {
+            return Err(Invalid::Mismatch("it is not a full snapshot".into()));
         }
-        Ok(Self { id, parent: is_diff.then_some(parent), extents })
+        Ok(Self { id })
     }
 }
 
@@ -118,16 +111,15 @@ pub fn extents(from: &mut Reader<'_>, pages: u64) -> Result<Vec<Extent>, Invalid
 mod tests {
     use super::*;
 
-    fn memory(extents: &[Extent]) -> Result<Memory, Invalid> {
-        let parent = Some(Id([2; 16]));
+    fn memory(list: &[Extent]) -> Result<Vec<Extent>, Invalid> {
         let mut writer = Writer::new();
-        Memory { id: Id([1; 16]), parent, extents: extents.to_vec() }.save(&mut writer);
-        Memory::restore(&mut Reader::new(&writer.into_bytes()), 100)
+        save_extents(list, &mut writer);
+        extents(&mut Reader::new(&writer.into_bytes()), 100)
     }
 
     #[test]
     fn extents_have_to_ascend_inside_memory() {
-        assert_eq!(memory(&[(0, 5), (5, 1), (99, 1)]).unwrap().extents.len(), 3);
+        assert_eq!(memory(&[(0, 5), (5, 1), (99, 1)]).unwrap().len(), 3);
         for wrong in
             [[(0, 1), (0, 0)], [(5, 1), (4, 1)], [(0, 5), (4, 2)], [(0, 1), (99, 2)], [(0, 1), (1, u32::MAX)]]
         {

@@ -5,21 +5,15 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::Reply;
 use blixard_vmm_api::cpu::CpuBaseline;
-use blixard_vmm_api::snapshot::{PRE_COPY_PIECE, SnapshotKind, SnapshotMade};
+use blixard_vmm_api::snapshot::{PRE_COPY_PIECE, SnapshotMade};
 
-use super::pause::{refused, system};
+use super::pause::refused;
 use super::{Machine, Processor};
 use crate::arch::x86_64::cpuid::Template;
 use crate::arch::x86_64::vcpu_state::VcpuState;
-use crate::control::Response;
 use crate::kvm::Vm;
-use crate::memory::dirty::DirtyMap;
-use crate::memory::pages::Pages;
-use crate::memory::ram::{RamError, Written};
-use crate::memory::{self, sparse};
 use crate::poll::Poll;
 use crate::snapshot::file::StateWriter;
 use crate::snapshot::save::{self, AddSection, ProcessorState, SaveError};
@@ -36,8 +30,6 @@ pub(crate) struct Kvm {
     /// What the guest reads in `IA32_ARCH_CAPABILITIES`, if it has that register.
     pub(crate) capabilities: Option<u64>,
     pub(crate) vcpus: Vcpus,
-    /// Pages that were used since a restore, if they are recorded.
-    pub(crate) used: Option<Arc<DirtyMap>>,
 }
 
 impl Kvm {
@@ -67,33 +59,22 @@ impl Processor for Kvm {
 
     fn save(
         machine: &mut Machine<Self>,
-        kind: SnapshotKind,
         id: Id,
         [state, memory]: [&File; 2],
     ) -> Result<SnapshotMade, SaveError> {
         let vcpus = machine.processor.save_vcpus()?;
-        let written = match kind {
-            SnapshotKind::Full => machine.ram.write_full(&machine.processor.vm, memory, id)?,
-            SnapshotKind::Diff => machine.ram.write_diff(&machine.processor.vm, memory, id)?,
-        };
-        save::write(machine.kvm_state(&vcpus, id, &written)?, id, &written, state)
+        let bytes = machine.ram.write_full(&machine.processor.vm, memory)?;
+        save::write(machine.kvm_state(&vcpus, id)?, id, bytes, state)
     }
 
-    fn state(machine: &Machine<Self>, id: Id, written: &Written) -> Result<StateWriter, SaveError> {
-        machine.kvm_state(&machine.processor.save_vcpus()?, id, written)
+    fn state(machine: &Machine<Self>, id: Id) -> Result<StateWriter, SaveError> {
+        machine.kvm_state(&machine.processor.save_vcpus()?, id)
     }
 
     fn working_set(machine: &mut Machine<Self>) -> Result<WorkingSet, SaveError> {
-        Ok(match &machine.processor.used {
-            Some(used) => {
-                let mut pages = Pages::new(sparse::size(machine.ram.memory()) / 4096);
-                used.copy_into(pages.words_from(0));
-                WorkingSet { loaded: pages.extents(), touched: vec![] }
-            }
-            None => machine.ram.working_set(&machine.processor.vm)?.ok_or(SaveError::Descriptors(
-                "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
-            ))?,
-        })
+        machine.ram.working_set(&machine.processor.vm)?.ok_or(SaveError::Descriptors(
+            "no working set was recorded: restore the VM with memory.track_writes",
+        ))
     }
 
     fn on_kvm(machine: &mut Machine<Self>) -> Option<&mut Machine<Kvm>> {
@@ -102,7 +83,7 @@ impl Processor for Kvm {
 }
 
 impl Machine<Kvm> {
-    fn kvm_state(&self, vcpus: &[VcpuState], id: Id, written: &Written) -> Result<StateWriter, SaveError> {
+    fn kvm_state(&self, vcpus: &[VcpuState], id: Id) -> Result<StateWriter, SaveError> {
         let clock = self.processor.vm.clock()?;
         let sections = &|section: AddSection<'_>| {
             section("cpu", &|to| self.processor.template.save(to));
@@ -112,14 +93,14 @@ impl Machine<Kvm> {
             }
         };
         let vcpus = u8::try_from(vcpus.len()).unwrap_or(u8::MAX);
-        Ok(self.state(ProcessorState { vcpus, sections }, id, written))
+        Ok(self.state(ProcessorState { vcpus, sections }, id))
     }
 
     /// Copies a piece of memory. Only the first call pauses the VM, for a moment. A guest that writes too
     /// fast runs only between two calls.
-    pub(super) fn pre_copy(&mut self, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
+    pub(super) fn pre_copy(&mut self, given: Vec<OwnedFd>, poll: &mut Poll) -> Reply {
         match self.copy_piece(given, poll) {
-            Ok(left_bytes) => (Reply::PreCopied { left_bytes }, vec![]),
+            Ok(left_bytes) => Reply::PreCopied { left_bytes },
             Err(error) => {
                 // The client may go on copying disks, so their written pieces stay.
                 self.ram.forget_pre_copy();
@@ -131,14 +112,9 @@ impl Machine<Kvm> {
     }
 
     fn copy_piece(&mut self, mut given: Vec<OwnedFd>, poll: &mut Poll) -> Result<u64, SaveError> {
-        let file = given.pop().map(File::from);
-        if file.as_ref().is_some_and(|file| !save::is_regular(file)) {
-            return Err(SaveError::Descriptors("the memory file must be a regular file"));
-        }
-        if file.is_none() && !self.ram.moves_for_fork() {
-            return Ok(0);
-        }
-        if !self.ram.pre_copies_to(file.as_ref())? {
+        let file = given.pop().map(File::from).filter(save::is_regular);
+        let file = file.ok_or(SaveError::Descriptors("the memory file must be a regular file"))?;
+        if !self.ram.pre_copies_to(&file)? {
             self.ram.prepare_pre_copy(&self.processor.vm)?;
             let ((), pause_us) = self.while_paused(poll, |_| Ok(()))?;
             self.ram.begin_pre_copy(&self.processor.vm, file)?;
@@ -159,35 +135,5 @@ impl Machine<Kvm> {
             self.hold_vcpus(false);
         }
         Ok(left?)
-    }
-
-    pub(super) fn fork(&mut self, poll: &mut Poll) -> Response {
-        let mut files = vec![];
-        match self.while_paused(poll, |machine| machine.write_fork(&mut files)) {
-            Ok(made) => (Reply::Forked(self.with_pause(made)), files),
-            Err(error) => {
-                if let SaveError::Ram(RamError::Freeze { .. }) = error {
-                    // Memory may be frozen only in part, so the VM cannot continue.
-                    let detail = crate::chain(&error);
-                    self.exit.get_or_insert(ExitReason::Internal { detail });
-                }
-                refused(&error)
-            }
-        }
-    }
-
-    fn write_fork(&mut self, files: &mut Vec<Arc<File>>) -> Result<SnapshotMade, SaveError> {
-        let id = Id::random().map_err(system("get random bytes for the fork's id"))?;
-        let vcpus = self.processor.save_vcpus()?;
-        let state =
-            memory::memfd(c"fork-state", libc::MFD_ALLOW_SEALING).map_err(system("create the state file"))?;
-        let state = Arc::new(state);
-        let frozen = self.ram.freeze(&self.processor.vm, &state, id)?;
-        let made = save::write(self.kvm_state(&vcpus, id, &frozen.written)?, id, &frozen.written, &state)?;
-        // All children get this same file, so none of them may change it.
-        memory::seal(&state).map_err(system("seal the state file"))?;
-        files.extend([state, frozen.memory]);
-        files.extend(frozen.base.into_iter().flat_map(|base| [base.state, base.memory]));
-        Ok(made)
     }
 }

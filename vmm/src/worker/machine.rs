@@ -8,22 +8,23 @@ use std::time::Duration;
 
 use blixard_vmm_api::changes::{Changes, RUNS_MAX};
 use blixard_vmm_api::control::{Phase, Reply, Request, Status};
-use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
+use blixard_vmm_api::snapshot::SnapshotMade;
 use blixard_vmm_api::stats::FlightEvent;
 use blixard_vmm_api::{ExitReason, VmId};
 
 use super::guest::{Guest, GuestNotifier};
 use super::kvm::Kvm;
 use super::migrate::Outgoing;
+use super::standby::Standby;
 use super::storage::Storage;
 use crate::bus::Bus;
-use crate::control::{RequestHandler, Response};
+use crate::control::RequestHandler;
 use crate::device_id::DeviceId;
 use crate::devices::console::Console;
 use crate::flight::{self, Subject};
 use crate::log_mask::LogMask;
 use crate::mailbox::Message;
-use crate::memory::ram::{Ram, Written};
+use crate::memory::ram::Ram;
 use crate::poll::{DeviceWatch, Owner, Poll};
 use crate::slot::Slot;
 use crate::snapshot::Id;
@@ -56,14 +57,9 @@ pub(crate) trait Processor: Sized {
     /// The counters of each vCPU.
     fn stats(&self) -> &[Arc<VcpuStats>];
     /// Writes the state file and the memory file of the paused `machine`.
-    fn save(
-        machine: &mut Machine<Self>,
-        kind: SnapshotKind,
-        id: Id,
-        files: [&File; 2],
-    ) -> Result<SnapshotMade, SaveError>;
-    /// The state of the paused `machine`, whose memory is `written`.
-    fn state(machine: &Machine<Self>, id: Id, written: &Written) -> Result<StateWriter, SaveError>;
+    fn save(machine: &mut Machine<Self>, id: Id, files: [&File; 2]) -> Result<SnapshotMade, SaveError>;
+    /// The state of the paused `machine`.
+    fn state(machine: &Machine<Self>, id: Id) -> Result<StateWriter, SaveError>;
     /// The pages that the next restore of the same snapshot should prepare.
     fn working_set(machine: &mut Machine<Self>) -> Result<WorkingSet, SaveError>;
     /// The same machine if it runs on KVM, which logs the pages that a guest writes.
@@ -90,6 +86,7 @@ pub(crate) struct Machine<P> {
     /// How long the VM was paused to begin copying its memory ahead.
     pub(crate) pre_copy_pause_us: u64,
     pub(crate) storage: Storage,
+    pub(crate) standby: Standby,
     /// The mask of the console's log.
     pub(crate) log_mask: LogMask,
     pub(crate) outgoing: Option<Box<Outgoing>>,
@@ -160,7 +157,7 @@ impl<P: Processor> Machine<P> {
             migration: self.migration(),
             can_migrate: !self.has_file_system() && !self.has_host_devices,
             has_secrets: self.log_mask.has_values(),
-            standby: None,
+            standby: self.standby.tracking(),
         })
     }
 
@@ -203,8 +200,8 @@ impl<P: Processor> Machine<P> {
         reply(&id, device.map(|device| device.save_daemon(&to).map_err(String::from)))
     }
 
-    fn ask_kvm(&mut self, request: impl FnOnce(&mut Machine<Kvm>) -> Response) -> Response {
-        let refused = || (Reply::Refused { reason: "this request needs KVM".into() }, vec![]);
+    fn ask_kvm(&mut self, request: impl FnOnce(&mut Machine<Kvm>) -> Reply) -> Reply {
+        let refused = || Reply::Refused { reason: "this request needs KVM".into() };
         P::on_kvm(self).map_or_else(refused, request)
     }
 
@@ -268,10 +265,10 @@ impl<P: Processor> Machine<P> {
 pub(super) struct Handler<'a, P>(pub &'a mut Machine<P>, pub &'a mut Console);
 
 impl<P: Processor> RequestHandler for Handler<'_, P> {
-    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
+    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Reply {
         flight::note_request(request);
         match self.0.refusal(request, poll) {
-            Some(reason) => (Reply::Refused { reason: reason.into() }, vec![]),
+            Some(reason) => Reply::Refused { reason: reason.into() },
             None => self.0.handle(request, given, poll, self.1),
         }
     }
@@ -284,8 +281,8 @@ impl<P: Processor> Machine<P> {
         mut given: Vec<OwnedFd>,
         poll: &mut Poll,
         console: &mut Console,
-    ) -> Response {
-        let reply = match request {
+    ) -> Reply {
+        match request {
             Request::Status | Request::Subscribe => Reply::Status(self.status()),
             Request::Pause => match self.pause_for_copy(poll) {
                 Ok(()) => Reply::Done,
@@ -323,16 +320,16 @@ impl<P: Processor> Machine<P> {
                 Reply::Done
             }
             Request::Stats => Reply::Stats(self.stats()),
-            Request::Cpu => {
-                return self.ask_kvm(|machine| (Reply::Cpu(machine.processor.features()), vec![]));
-            }
-            Request::Snapshot(kind) => return self.snapshot(*kind, given, poll),
-            Request::PreCopy => return self.ask_kvm(|machine| machine.pre_copy(given, poll)),
+            Request::Cpu => self.ask_kvm(|machine| Reply::Cpu(machine.processor.features())),
+            Request::Snapshot(_) => self.snapshot(given, poll),
+            Request::PreCopy => self.ask_kvm(|machine| machine.pre_copy(given, poll)),
             Request::TakeWritten { id } => self.take_written(id),
             Request::TakeChanges { id, token } => self.take_changes(id, *token),
-            Request::Fork => return self.ask_kvm(|machine| machine.fork(poll)),
-            Request::WorkingSet => return self.working_set(given),
+            Request::WorkingSet => self.working_set(given),
             Request::ResizeDisk { id } => self.ask_disk(id, |disk, _| disk.resize()),
+            Request::SwapDisk { .. } if self.standby.tracking().is_some() => {
+                Reply::Refused { reason: "the VM has a standby".into() }
+            }
             Request::SwapDisk { id } => match given.pop() {
                 Some(backing) => {
                     self.ask_disk(id, |disk, device| disk.swap(backing, &mut DeviceWatch { poll, device }))
@@ -344,12 +341,11 @@ impl<P: Processor> Machine<P> {
             Request::StopHinting => self.ask_balloon(Balloon::stop_hinting),
             Request::Metrics { from } => Reply::Metrics(self.samples().page(*from)),
             Request::SaveFileSystem { tag } => self.save_file_system(tag, given.pop()),
-            Request::OpenStandby { .. } | Request::Disarm { .. } | Request::EndStandby => {
-                Reply::Refused { reason: "this VMM has no standby".into() }
-            }
+            Request::OpenStandby { period } => self.standby.open(*period, given.pop(), &mut self.slots, poll),
+            Request::Disarm { claim } => self.standby.disarm(*claim),
+            Request::EndStandby => self.standby.end(&mut self.slots, poll),
             Request::Migrate(request) => self.migrate(request, given, poll, console),
-        };
-        (reply, vec![])
+        }
     }
 }
 

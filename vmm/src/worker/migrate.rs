@@ -10,7 +10,6 @@ use blixard_vmm_api::migration::{Migration, Progress, Request, Stage, THROTTLE_P
 use super::{Machine, Processor};
 use crate::devices::console::Console;
 use crate::memory::pages::Pages;
-use crate::memory::ram::Written;
 use crate::migration::sender::{Last, Sender};
 use crate::migration::throttle::Throttle;
 use crate::migration::{digest, header};
@@ -54,19 +53,13 @@ impl<P: Processor> Machine<P> {
     /// Why a migration rules out this request. The request instead ends a migration that has failed before
     /// the VM was sealed, because an older agent never cancels it.
     pub(super) fn refusal(&mut self, request: &control::Request, poll: &mut Poll) -> Option<&'static str> {
-        use control::Request::{Fork, Pause, PreCopy, ResizeDisk, Resume, Snapshot, SwapDisk, TakeWritten};
+        use control::Request::{Pause, PreCopy, ResizeDisk, Resume, Snapshot, SwapDisk, TakeWritten};
         let has_file_system = self.has_file_system();
         let outgoing = self.outgoing.as_mut()?;
         match request {
             Resume if outgoing.sealed_in.is_some() => Some(SEALED),
             Resume => has_file_system.then_some(SENDING),
-            Pause
-            | Snapshot(_)
-            | PreCopy
-            | Fork
-            | TakeWritten { .. }
-            | SwapDisk { .. }
-            | ResizeDisk { .. } => {
+            Pause | Snapshot(_) | PreCopy | TakeWritten { .. } | SwapDisk { .. } | ResizeDisk { .. } => {
                 outgoing.sender.check_socket();
                 if outgoing.sealed_in.is_some() || outgoing.sender.progress().failure.is_none() {
                     return Some(SENDING);
@@ -147,7 +140,7 @@ impl<P: Processor> Machine<P> {
     }
 
     fn state_without_memory(&self) -> Result<StateWriter, SaveError> {
-        P::state(self, Id([0; 16]), &Written { parent: None, extents: vec![], bytes: 0 })
+        P::state(self, Id([0; 16]))
     }
 
     /// The pages that the receiver lacks, besides those that are queued.

@@ -7,6 +7,7 @@ mod migrate;
 mod patience;
 mod pause;
 mod promote;
+mod standby;
 mod storage;
 
 use std::io;
@@ -27,6 +28,7 @@ pub(crate) use kvm::Kvm;
 use machine::Handler;
 pub(crate) use machine::{Machine, Processor};
 pub(crate) use pause::Restored;
+pub(crate) use standby::Standby;
 pub(crate) use storage::Storage;
 
 const IN: u32 = libc::EPOLLIN.cast_unsigned();
@@ -79,12 +81,18 @@ impl<P: Processor> Worker<P> {
                 break ExitReason::GuestFault { detail: "it does not continue from its template".into() };
             }
             let machine = &self.machine;
-            let deadlines =
-                [machine.storage.next_try(), asks_by, machine.throttle_switches_at(), machine.promotes_at()];
+            let deadlines = [
+                machine.storage.next_try(),
+                asks_by,
+                machine.throttle_switches_at(),
+                machine.promotes_at(),
+                machine.standby.deadline(),
+            ];
             let deadline = deadlines.into_iter().flatten().min();
             if let Err(error) = self.poll.wait(wait_ms(deadline), &mut ready) {
                 break ExitReason::Internal { detail: format!("epoll_wait: {error}") };
             }
+            let tracking = self.machine.standby.tracking();
             for (fd, events) in &ready {
                 if let Some((owner, token)) = self.poll.owner(*fd) {
                     self.dispatch(owner, token, *events);
@@ -93,8 +101,11 @@ impl<P: Processor> Worker<P> {
             self.machine.check_room(&mut self.poll);
             self.machine.check_throttle();
             self.machine.check_promotion(&mut self.poll);
+            self.machine.standby.check(&mut self.machine.slots, &mut self.poll);
+            self.machine.changed |= self.machine.standby.tracking() != tracking;
             self.send_status();
         };
+        self.machine.standby.finish(&mut self.machine.slots, &mut self.poll);
         self.console.finish(&mut self.poll);
         if let Some(control) = &mut self.control {
             control.broadcast(&FromVmm::Event(Event::Exited(reason.clone())), &mut self.poll);
@@ -125,6 +136,7 @@ impl<P: Processor> Worker<P> {
             }
             Owner::Console => console.on_event(token, poll),
             Owner::Migration => machine.on_stream(poll),
+            Owner::Standby => machine.standby.on_channel(&mut machine.slots, poll),
             Owner::Control => {
                 if let Some(control) = control {
                     machine.console_counters = console.counters().to_vec();

@@ -4,16 +4,14 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 
 use blixard_vmm_api::control::{Phase, Reply};
-use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
+use blixard_vmm_api::snapshot::SnapshotMade;
 use blixard_vmm_api::{ExitReason, VmConfig};
 
 use super::{Machine, Processor};
-use crate::control::Response;
 use crate::device_id::DeviceId;
 use crate::devices::generation;
 use crate::flight::{self, Subject};
 use crate::mailbox::Message;
-use crate::memory::ram::Written;
 use crate::memory::sparse;
 use crate::poll::{DeviceWatch, Poll};
 use crate::snapshot::Id;
@@ -149,11 +147,11 @@ impl<P: Processor> Machine<P> {
         self.phase = phase;
     }
 
-    pub(super) fn snapshot(&mut self, kind: SnapshotKind, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
-        let made = self.while_paused(poll, |machine| machine.write_snapshot(kind, given));
+    pub(super) fn snapshot(&mut self, given: Vec<OwnedFd>, poll: &mut Poll) -> Reply {
+        let made = self.while_paused(poll, |machine| machine.write_snapshot(given));
         self.end_unused_tracking();
         match made.map(|made| self.with_pause(made)) {
-            Ok(made) => (Reply::Snapshot(made), vec![]),
+            Ok(made) => Reply::Snapshot(made),
             Err(error) => refused(&error),
         }
     }
@@ -167,8 +165,8 @@ impl<P: Processor> Machine<P> {
             .for_each(Block::forget_written);
     }
 
-    /// Adds the pause at the beginning of copying ahead to that of the snapshot or fork.
-    pub(super) fn with_pause(&mut self, (made, pause_us): (SnapshotMade, Option<u64>)) -> SnapshotMade {
+    /// Adds the pause at the beginning of copying ahead to that of the snapshot.
+    fn with_pause(&mut self, (made, pause_us): (SnapshotMade, Option<u64>)) -> SnapshotMade {
         let before = std::mem::take(&mut self.pre_copy_pause_us);
         SnapshotMade { pause_us: pause_us.map(|pause| pause + before), ..made }
     }
@@ -210,7 +208,7 @@ impl<P: Processor> Machine<P> {
         made.map(|made| (made, pause_us))
     }
 
-    fn write_snapshot(&mut self, kind: SnapshotKind, given: Vec<OwnedFd>) -> Result<SnapshotMade, SaveError> {
+    fn write_snapshot(&mut self, given: Vec<OwnedFd>) -> Result<SnapshotMade, SaveError> {
         let files = <[OwnedFd; 2]>::try_from(given);
         let [state, memory] = files
             .map_err(|_| SaveError::Descriptors("two descriptors are needed: state file, memory file"))?
@@ -219,19 +217,18 @@ impl<P: Processor> Machine<P> {
             return Err(SaveError::Descriptors("the state file and the memory file must be regular files"));
         }
         let id = Id::random().map_err(system("get random bytes for the snapshot's id"))?;
-        P::save(self, kind, id, [&state, &memory])
+        P::save(self, id, [&state, &memory])
     }
 
-    /// The state of snapshot `id`, whose memory is `written`.
-    pub(crate) fn state(&self, processor: ProcessorState<'_>, id: Id, written: &Written) -> StateWriter {
+    /// The state of snapshot `id`.
+    pub(crate) fn state(&self, processor: ProcessorState<'_>, id: Id) -> StateWriter {
         let memory = sparse::size(self.ram.memory());
-        save::Parts { processor, bus: &self.bus, slots: &self.slots, memory, guest: &self.guest }
-            .state(id, written)
+        save::Parts { processor, bus: &self.bus, slots: &self.slots, memory, guest: &self.guest }.state(id)
     }
 
-    pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Response {
+    pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Reply {
         match self.write_working_set(given) {
-            Ok(()) => (Reply::Done, vec![]),
+            Ok(()) => Reply::Done,
             Err(error) => refused(&error),
         }
     }
@@ -247,10 +244,10 @@ impl<P: Processor> Machine<P> {
     }
 }
 
-pub(super) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> SaveError {
+fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> SaveError {
     move |source| SaveError::System { what, source }
 }
 
-pub(super) fn refused(error: &SaveError) -> Response {
-    (Reply::Refused { reason: crate::chain(error) }, vec![])
+pub(super) fn refused(error: &SaveError) -> Reply {
+    Reply::Refused { reason: crate::chain(error) }
 }

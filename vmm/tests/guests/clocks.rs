@@ -175,11 +175,11 @@ fn an_x2apic_keeps_its_timer_and_the_interrupts_that_wait_or_are_in_service() {
     let expected = kill(first).output.replace('w', "abc");
     assert!(["1abc", "0abc"].contains(&expected.as_str()), "{expected}");
     // This VM is saved before any of its vCPUs has run.
-    let paused = restore(&snapshot, &[], &["--paused"]);
+    let paused = restore(&snapshot, &["--paused"]);
     let (again, _) = Snapshot::take(&paused.control(), SnapshotKind::Full);
     assert_eq!(kill(paused).output, "");
     for snapshot in [snapshot, again] {
-        let vm = restore(&snapshot, &[], &[]);
+        let vm = restore(&snapshot, &[]);
         vm.stdin.as_ref().unwrap().write_all(b"x").unwrap();
         let end = vm.end();
         assert_eq!((end.code, end.output.as_str()), (Some(0), expected.as_str()), "{end:?}");

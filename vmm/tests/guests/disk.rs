@@ -28,7 +28,7 @@ pub fn ask(guest: &Puppet, queue: &mut Queue, requests: &[(u32, u32, Option<Buff
     answers(guest, queue, requests.len())
 }
 
-fn offer(guest: &Puppet, queue: &mut Queue, requests: &[(u32, u32, Option<Buffer>)]) {
+pub fn offer(guest: &Puppet, queue: &mut Queue, requests: &[(u32, u32, Option<Buffer>)]) {
     let [headers, tables, status] = [0, 1, 2].map(|page| queue.device.page(page));
     let (mut all_headers, mut all_tables, mut descriptors) = (vec![], vec![], vec![]);
     for (number, (kind, sector, data)) in (0..).zip(requests) {
@@ -48,7 +48,7 @@ fn offer(guest: &Puppet, queue: &mut Queue, requests: &[(u32, u32, Option<Buffer
     queue.offer_heads(guest, &(0..requests.len() as u16).collect::<Vec<_>>());
 }
 
-fn answers(guest: &Puppet, queue: &mut Queue, count: usize) -> Vec<u8> {
+pub fn answers(guest: &Puppet, queue: &mut Queue, count: usize) -> Vec<u8> {
     (0..count).for_each(|_| _ = queue.take(guest));
     guest.read(queue.device.page(2), count)
 }

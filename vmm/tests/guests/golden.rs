@@ -93,7 +93,7 @@ fn a_golden_snapshot_of_each_version_can_be_restored_on_a_compatible_processor()
     if possible() {
         for name in names() {
             let snapshot = read(&name, 16);
-            if let Some(vm) = resumed(restore(&snapshot, &[], &["--rng", "--paused"])) {
+            if let Some(vm) = resumed(restore(&snapshot, &["--rng", "--paused"])) {
                 hundred(&vm);
                 let output = kill(vm).output;
                 next(&output, output.bytes().next());

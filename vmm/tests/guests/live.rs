@@ -14,7 +14,7 @@ use crate::every::{ALONE, Backings, Driver};
 use crate::huge::{has_huge_pages, maps};
 use crate::network::{Nic, Wire};
 use crate::puppet::{Parts, Puppet};
-use crate::snapshot::{Snapshot, fork, fork_with_pre_copy, kill};
+use crate::snapshot::{Snapshot, fork, kill};
 use crate::streams::{DATA, Door, RESET, Streams, hears, is_over};
 use crate::vm::possible;
 
@@ -120,7 +120,7 @@ impl Known {
 }
 
 #[test]
-fn busy_devices_and_vcpus_continue_from_a_snapshot_and_its_diff() {
+fn busy_devices_and_vcpus_continue_from_each_of_two_snapshots() {
     if !possible() {
         return;
     }
@@ -133,12 +133,11 @@ fn busy_devices_and_vcpus_continue_from_a_snapshot_and_its_diff() {
     let at_first = known.clone();
     known.talk(&guest, &mut client);
     known.work(&guest, &host, "before the second");
-    let (diff, made) = Snapshot::take(&guest.0.control(), SnapshotKind::Diff);
-    assert!(made.parent.is_some());
+    let (second, _) = Snapshot::take(&guest.0.control(), SnapshotKind::Full);
     kill(guest.0);
     is_over(&mut client);
     at_first.goes_on(&full.open(), &host);
-    known.goes_on(&[diff.open(), full.open()].into_iter().flatten().collect::<Vec<_>>(), &host);
+    known.goes_on(&second.open(), &host);
 }
 
 #[test]
@@ -203,7 +202,8 @@ fn busy_devices_and_vcpus_continue_in_a_fork_and_its_parent() {
         let (mut known, mut client) = Known::begin(&guest, &door, &host);
         known.work(&guest, &host, "before the fork");
         let files = if ahead {
-            fork_with_pre_copy(&guest.0.control(), || known.work(&guest, &host, "while it was copied"))
+            let between = || known.work(&guest, &host, "while it was copied");
+            Snapshot::take_with_pre_copy(&guest.0.control(), between).0.open()
         } else {
             fork(&guest.0.control())
         };

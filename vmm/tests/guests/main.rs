@@ -34,6 +34,7 @@ mod restore_options;
 mod small_files;
 mod snapshot;
 mod spare;
+mod standby;
 mod streams;
 mod template;
 mod vm;

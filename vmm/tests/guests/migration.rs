@@ -22,7 +22,7 @@ use crate::every::Driver;
 use crate::moving::{self, Move, is_refused, stage};
 use crate::network::{Nic, Wire, vhost};
 use crate::puppet::{Parts, Puppet};
-use crate::snapshot::{Snapshot, fork, hundred, kill, letters, next};
+use crate::snapshot::{Snapshot, hundred, kill, letters, next};
 use crate::streams::{CREDIT_UPDATE, DATA, REQUEST, RESET, RESPONSE, Streams};
 use crate::vm::{Vm, possible};
 
@@ -81,9 +81,6 @@ fn a_guest_that_checks_its_memory_moves_twice_from_each_kind_of_memory() {
     if possible() {
         for more in ["--thp", "--merge", "--fork-ready", "--track-writes"] {
             let vm = letters(&[more]);
-            if more == "--thp" {
-                fork(&vm.control());
-            }
             let (vm, behind) = move_letters(vm, None);
             let (vm, behind) = move_letters(vm, Some(behind));
             next(&kill(vm).output, Some(behind));
@@ -115,7 +112,7 @@ fn a_sealed_vm_continues_only_when_its_migration_is_cancelled() {
         let (mut moving, stream) = Move::begin(vm.control());
         let target = Parts::receiving(stream).start_for_letters();
         assert_eq!(moving.answer(), Answer::Accepted);
-        is_refused(&moving.source, &control::Request::Fork, "being migrated");
+        is_refused(&moving.source, &control::Request::PreCopy, "being migrated");
         moving.finish();
         is_refused(&moving.source, &control::Request::Resume, "may already run");
         assert_eq!(moving.source.status().phase, Phase::Paused);

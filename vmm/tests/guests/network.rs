@@ -12,7 +12,7 @@ use blixard_vmm_api::snapshot::SnapshotKind;
 use crate::devices::count;
 use crate::driver::{Buffer, Device, Queue};
 use crate::puppet::{Parts, Puppet};
-use crate::snapshot::{Snapshot, fork, kill};
+use crate::snapshot::{Snapshot, kill, pre_copy};
 use crate::vm::possible;
 
 /// An Ethernet type for experiments (IEEE 802), so that no other program replies.
@@ -198,14 +198,13 @@ fn frames_in_both_directions_cause_an_interrupt_each() {
 }
 
 #[test]
-fn what_the_kernel_writes_for_a_card_is_included_in_diffs_and_forks() {
-    for tracked in [true, false] {
+fn what_the_kernel_writes_for_a_card_is_included_in_snapshots() {
+    for is_copied_ahead in [true, false] {
         if !possible() {
             return;
         }
         let (Some(wire), Some(first)) = (Wire::new(), vhost()) else { return };
         let mut parts = Parts::new();
-        parts.config.memory.track_writes = tracked;
         parts.add_nic_of_kernel(&wire.tap, first);
         let guest = parts.start();
         let mut nic = Nic::start(&guest);
@@ -221,22 +220,18 @@ fn what_the_kernel_writes_for_a_card_is_included_in_diffs_and_forks() {
             (count(&control, "net.nic0.kernel_served"), count(&control, "net.nic0.kernel_refusals")),
             (1, 0)
         );
-        let save = |kind| match tracked {
-            true => Snapshot::take(&control, kind).0.open().into(),
-            false => fork(&control),
-        };
-        let before = save(SnapshotKind::Full);
+        let snapshot = Snapshot::nothing();
+        if is_copied_ahead {
+            pre_copy(&control, &[snapshot.create("memory").as_raw_fd()], &mut || ());
+        }
         let interrupts = guest.interrupts(nic.receiving.interrupt());
         // Only the kernel touches the buffer and the used ring.
         wire.send("unseen");
         guest.wait_for_interrupt(nic.receiving.interrupt(), interrupts);
-        let mut files: Vec<OwnedFd> = save(SnapshotKind::Diff);
-        if tracked {
-            files.extend(before);
-        }
+        snapshot.fill(&control, SnapshotKind::Full);
         kill(guest.0);
 
-        let mut parts = Parts::going_on(&files);
+        let mut parts = Parts::going_on(&snapshot.open());
         parts.add_nic_of_kernel(&wire.tap, vhost().unwrap());
         let guest = parts.start();
         nic.expect(&guest, "unseen");

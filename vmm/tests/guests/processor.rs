@@ -99,7 +99,7 @@ fn a_guest_tells_its_features_also_after_a_restore_and_a_missing_one_is_refused_
     vm.control().ask(&Request::Pause);
     let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
     kill(vm);
-    let vm = restore(&snapshot, &[], &["--rng", "--paused"]);
+    let vm = restore(&snapshot, &["--rng", "--paused"]);
     let restored = features(&vm);
     kill(vm);
     assert_eq!((&restored.features, restored.misfit_on(&all)), (&new.features, None));
@@ -226,7 +226,7 @@ fn a_restore_ignores_registers_that_the_guest_cannot_have_used_and_keeps_memory_
         seal(&mut state, &name, content, length);
         assert_eq!(refusal(&snapshot, &state), None);
     }
-    let vm = restore(&snapshot, &[], &["--rng"]);
+    let vm = restore(&snapshot, &["--rng"]);
     let (again, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
     kill(vm);
     assert!(std::fs::read(again.path("state")).unwrap().windows(12).any(|bytes| bytes == range));

@@ -26,7 +26,6 @@ fn each_command_of_the_front_end_runs_through_the_vmm_with_the_same_result() {
         (&["--config-fd", "1"], 2),
         (&["fly"], 2),
         (&["status", "/absent"], 1),
-        (&["fork", "/absent", "many"], 1),
         (&["cpu-baseline", "/absent"], 1),
     ] {
         let through = output(Path::new(VMM), words);

@@ -178,26 +178,20 @@ impl Parts {
         parts
     }
 
-    /// The same for a VM that continues. `files` has state and memory of the snapshot or fork, then those of
-    /// the ones that it is based on, the newest first.
+    /// The same for a VM that continues. `files` has state and memory of the snapshot.
     pub fn going_on(files: &[OwnedFd]) -> Self {
         let mut parts = Self::new();
         parts.config.kernel = String::new();
         parts.given.retain(|(name, _)| name != "kernel");
         let copy = |file: &OwnedFd| file.try_clone().unwrap();
-        let pairs = files.chunks(2).enumerate();
-        let mut names = pairs.map(|(number, pair)| SnapshotFiles {
-            state: parts.give(&format!("state{number}"), copy(&pair[0])),
-            memory: parts.give(&format!("memory{number}"), copy(&pair[1])),
-        });
-        let snapshot = names.next().unwrap();
-        let mut bases: Vec<_> = names.collect();
-        bases.reverse();
+        let snapshot = SnapshotFiles {
+            state: parts.give("state0", copy(&files[0])),
+            memory: parts.give("memory0", copy(&files[1])),
+        };
         parts.config.restore = Some(RestoreConfig {
             snapshot,
-            bases,
+            bases: [],
             paging: Paging::Map,
-            userfaultfd: None,
             working_set: None,
             clock_went_on: false,
             paused: false,

@@ -1,9 +1,6 @@
-//! Parts of a restore that depend on the host's kernel: the guest's clock, and pages loaded on demand.
+//! Parts of a restore that depend on the host's kernel: the guest's clock.
 
-use std::ffi::{CStr, CString};
 use std::fs::File;
-use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +10,6 @@ use kvm_bindings::{KVM_CLOCK_REALTIME, kvm_clock_data};
 use kvm_ioctls::{Cap, Kvm};
 
 use crate::code;
-use crate::network::answer;
 use crate::snapshot::{Snapshot, hundred, kill, next, restore, seal, sections};
 use crate::vm::{Vm, possible};
 
@@ -71,7 +67,7 @@ fn kvmclock_includes_the_time_since_the_snapshot_on_request_if_both_hosts_suppor
         (0, &["--clock-went-on"], false),
     ] {
         backdate(&snapshot, flags);
-        let (later, _) = saved(restore(&snapshot, &[], more));
+        let (later, _) = saved(restore(&snapshot, more));
         let passed = kvmclock(&later).checked_sub(kvmclock(&snapshot)).expect("the clock went backwards");
         let hours = passed.as_secs() / HOUR.as_secs();
         assert_eq!(hours, u64::from(moves), "{passed:?} with flags {flags} and {more:?}");
@@ -95,53 +91,6 @@ fn a_restored_guest_is_told_that_it_was_stopped() {
         return;
     }
     assert!(!was_stopped(&snapshot));
-    let (later, _) = saved(restore(&snapshot, &[], &[]));
+    let (later, _) = saved(restore(&snapshot, &[]));
     assert!(was_stopped(&later), "its watchdogs would report a lock-up");
-}
-
-fn mount(source: &CStr, target: &CStr, flags: libc::c_ulong) -> io::Result<()> {
-    // The kernel ignores the type for bind mounts and for changes of propagation.
-    let kind = c"tmpfs";
-    // SAFETY: the pointers are to strings that end with a zero byte, and the options may be null.
-    let result =
-        unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind.as_ptr(), flags, std::ptr::null()) };
-    answer(result).map(drop)
-}
-
-/// Gives this thread and its children what hosts before Linux 6.1 have: the system call, but no device.
-fn hide_userfaultfd_device() -> io::Result<()> {
-    // SAFETY: no pointers are involved.
-    let fd = answer(unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC) } as libc::c_int)?;
-    // SAFETY: the descriptor was just created and has no other owner.
-    drop(unsafe { OwnedFd::from_raw_fd(fd) });
-    // SAFETY: no pointers are involved.
-    answer(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
-    // Otherwise the mounts below would propagate to the host.
-    mount(c"none", c"/", libc::MS_REC | libc::MS_PRIVATE)?;
-    let kvm = File::open("/dev/kvm")?;
-    mount(c"none", c"/dev", 0)?;
-    File::create_new("/dev/kvm")?;
-    mount(&CString::new(format!("/proc/self/fd/{}", kvm.as_raw_fd()))?, c"/dev/kvm", libc::MS_BIND)
-}
-
-#[test]
-fn pages_are_loaded_on_demand_on_a_host_without_the_userfaultfd_device() {
-    if !possible() {
-        return;
-    }
-    // The mount namespace belongs to this thread.
-    let test = std::thread::spawn(|| {
-        if let Err(error) = hide_userfaultfd_device() {
-            blixard_needs::missing(&format!("the right to hide /dev/userfaultfd: {error}"));
-            return;
-        }
-        let (snapshot, output) = saved(Vm::run(code::prints_letters(), &["--control", "DIR/control"]));
-        let again = restore(&snapshot, &[], &["--userfault"]);
-        hundred(&again);
-        // Only a VM with a pager has a working set.
-        let set = tempfile::tempfile().unwrap();
-        assert_eq!(again.control().ask_with(&Request::WorkingSet, &[set.as_raw_fd()]).0, Reply::Done);
-        next(&kill(again).output, Some(next(&output, None)));
-    });
-    test.join().unwrap();
 }

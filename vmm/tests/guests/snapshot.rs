@@ -1,4 +1,4 @@
-//! Snapshots, restores and forks of whole VMs: a guest continues where it was, without loss or repetition. An
+//! Snapshots and restores of whole VMs: a guest continues where it was, without loss or repetition. An
 //! invalid snapshot is refused with the section and the reason.
 
 use std::fs::File;
@@ -66,7 +66,7 @@ impl Snapshot {
 
 /// Copies memory ahead until the rest no longer shrinks. Does so twice, to copy also what changed after the
 /// first time.
-fn pre_copy(control: &Control, beside: &[i32], between: &mut dyn FnMut()) {
+pub fn pre_copy(control: &Control, beside: &[i32], between: &mut dyn FnMut()) {
     for _ in 0..2 {
         let mut left = u64::MAX;
         loop {
@@ -80,13 +80,8 @@ fn pre_copy(control: &Control, beside: &[i32], between: &mut dyn FnMut()) {
     }
 }
 
-pub fn restore(snapshot: &Snapshot, bases: &[&Snapshot], more: &[&str]) -> Vm {
-    let bases = bases.iter().flat_map(|base| ["--base".to_owned(), base.files()]);
-    let words: Vec<String> = bases
-        .chain(["--restore".into(), snapshot.files(), "--control".into(), "DIR/control".into()])
-        .collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).chain(more.iter().copied()).collect();
-    Vm::run_without_kernel(&words)
+pub fn restore(snapshot: &Snapshot, more: &[&str]) -> Vm {
+    Vm::run_without_kernel(&[&["--restore", &snapshot.files(), "--control", "DIR/control"], more].concat())
 }
 
 /// A VM that prints letters and has printed at least a hundred.
@@ -135,7 +130,7 @@ fn a_guest_continues_from_a_full_snapshot() {
             assert_eq!((made.pause_us, control.status().phase), (None, Phase::Paused));
             let behind = next(&kill(vm).output, None);
             for _ in 0..2 {
-                let again = restore(&snapshot, &[], &[]);
+                let again = restore(&snapshot, &[]);
                 hundred(&again);
                 next(&kill(again).output, Some(behind));
             }
@@ -156,10 +151,10 @@ fn a_snapshot_is_consistent_even_if_the_guest_writes_while_it_is_copied() {
             control.ask(&Request::Pause);
             let (later, _) = Snapshot::take(&control, SnapshotKind::Full);
             let behind = next(&kill(vm).output, None);
-            let again = restore(&later, &[], &[]);
+            let again = restore(&later, &[]);
             hundred(&again);
             next(&kill(again).output, Some(behind));
-            let again = restore(&snapshot, &[], &[]);
+            let again = restore(&snapshot, &[]);
             hundred(&again);
             let output = kill(again).output;
             next(&output, output.bytes().next());
@@ -187,7 +182,7 @@ fn memory_is_precopied_for_one_file_until_the_vm_is_resumed() {
             let (snapshot, made) = Snapshot::take(&control, SnapshotKind::Full);
             assert!(made.memory_bytes >= 64 * 4096, "{made:?}");
             control.ask(&Request::Resume);
-            let again = restore(&snapshot, &[], &[]);
+            let again = restore(&snapshot, &[]);
             hundred(&again);
             let output = kill(again).output;
             next(&output, output.bytes().next());
@@ -205,7 +200,7 @@ fn a_running_vm_continues_after_its_snapshot_and_reports_the_downtime() {
         hundred(&vm);
         next(&kill(vm).output, None);
         // Agents give each VM a balloon, also those whose snapshot has none.
-        let again = restore(&snapshot, &[], &["--balloon", "0,reporting"]);
+        let again = restore(&snapshot, &["--balloon", "0,reporting"]);
         hundred(&again);
         let output = kill(again).output;
         next(&output, output.bytes().next());
@@ -213,55 +208,15 @@ fn a_running_vm_continues_after_its_snapshot_and_reports_the_downtime() {
 }
 
 #[test]
-fn a_snapshot_of_a_restored_vm_and_its_diffs_are_complete() {
+fn a_snapshot_without_its_files_is_refused() {
     if possible() {
-        let vm = letters(&["--track-writes"]);
-        let control = vm.control();
-        let (full, made_full) = Snapshot::take(&control, SnapshotKind::Full);
+        let (vm, file) = (letters(&[]), tempfile::tempfile().unwrap());
+        for beside in [&[] as &[i32], &[file.as_raw_fd()]] {
+            let (reply, _) = vm.control().ask_with(&Request::Snapshot(SnapshotKind::Full), beside);
+            assert!(matches!(&reply, Reply::Refused { reason } if reason.contains("two descriptors")));
+        }
         hundred(&vm);
-        let (first, made_first) = Snapshot::take(&control, SnapshotKind::Diff);
-        assert_eq!(made_first.parent.as_ref(), Some(&made_full.id));
-        hundred(&vm);
-        control.ask(&Request::Pause);
-        let (second, made) = Snapshot::take(&control, SnapshotKind::Diff);
-        assert_eq!(made.parent, Some(made_first.id));
-        assert!(made.memory_bytes < made_full.memory_bytes);
-        let behind = next(&kill(vm).output, None);
-
-        let again = restore(&second, &[&full, &first], &[]);
-        hundred(&again);
-        let control = again.control();
-        control.ask(&Request::Pause);
-        let (third, _) = Snapshot::take(&control, SnapshotKind::Diff);
-        let (whole, _) = Snapshot::take(&control, SnapshotKind::Full);
-        let behind = next(&kill(again).output, Some(behind));
-        for vm in [restore(&third, &[&full, &first, &second], &[]), restore(&whole, &[], &[])] {
-            hundred(&vm);
-            next(&kill(vm).output, Some(behind));
-        }
-        for wrong in [&[] as &[&Snapshot], &[&full], &[&first], &[&first, &full]] {
-            let end = restore(&second, wrong, &[]).end();
-            assert_eq!((end.code, end.problems.contains("is based on")), (Some(2), true), "{end:?}");
-        }
-    }
-}
-
-#[test]
-fn a_diff_without_tracking_or_an_earlier_snapshot_is_refused() {
-    if possible() {
-        for (more, reason) in [("--no-stdin", "not tracked"), ("--track-writes", "no snapshot yet")] {
-            let vm = letters(&[more]);
-            let files = [tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()];
-            let beside = [files[0].as_raw_fd(), files[1].as_raw_fd()];
-            let (reply, _) = vm.control().ask_with(&Request::Snapshot(SnapshotKind::Diff), &beside);
-            assert!(matches!(&reply, Reply::Refused { reason: r } if r.contains(reason)), "{reply:?}");
-            for beside in [&[] as &[i32], &beside[..1]] {
-                let (reply, _) = vm.control().ask_with(&Request::Snapshot(SnapshotKind::Full), beside);
-                assert!(matches!(&reply, Reply::Refused { reason } if reason.contains("two descriptors")));
-            }
-            hundred(&vm);
-            next(&kill(vm).output, None);
-        }
+        next(&kill(vm).output, None);
     }
 }
 
@@ -272,51 +227,31 @@ fn child(files: &[OwnedFd], vcpus: u8, memory_mib: u32) -> Vm {
     parts.start().0
 }
 
-pub fn fork(control: &Control) -> Vec<OwnedFd> {
-    match control.ask_with(&Request::Fork, &[]) {
-        (Reply::Forked(_), files) => files,
-        (other, _) => panic!("{other:?} instead of a fork"),
-    }
-}
-
-/// The same with memory copied ahead. Calls `between` after each piece.
-pub fn fork_with_pre_copy(control: &Control, mut between: impl FnMut()) -> Vec<OwnedFd> {
-    pre_copy(control, &[], &mut between);
-    fork(control)
+/// The files of a new snapshot.
+pub fn fork(control: &Control) -> [OwnedFd; 2] {
+    Snapshot::take(control, SnapshotKind::Full).0.open()
 }
 
 #[test]
 fn forks_and_parent_continue_from_the_same_state_and_diverge() {
-    for (more, ahead) in [
-        (&[] as &[&str], false),
-        (&[], true),
-        (&["--fork-ready"], true),
-        (&["--merge", "--track-writes"], false),
-        (&["--merge", "--write-rings"], true),
-    ] {
+    for more in [&[] as &[&str], &["--merge"]] {
         if !possible() {
             return;
         }
         let parent = letters(&[&["--memory", "64"], more].concat());
         let control = parent.control();
-        if ahead {
-            pre_copy(&control, &[], &mut || hundred(&parent));
-        }
         control.ask(&Request::Pause);
         let files = fork(&control);
-        assert_eq!(files.len(), 2);
         let children: Vec<Vm> = (0..3).map(|_| child(&files, 1, 64)).collect();
         children.iter().for_each(hundred);
         control.ask(&Request::Resume);
         hundred(&parent);
-        // A second fork is based on the first one, and so is a fork of a child.
         control.ask(&Request::Pause);
         let second = fork(&control);
         let later = child(&second, 1, 64);
         let in_child = children[0].control();
         in_child.ask(&Request::Pause);
         let third = fork(&in_child);
-        assert_eq!((second.len(), third.len()), (4, 4));
         let grandchild = child(&third, 1, 64);
         hundred(&later);
         hundred(&grandchild);
@@ -339,7 +274,7 @@ fn a_timer_continues_after_a_restore() {
         let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
         (0..3).for_each(|_| vm.wait_for(b't'));
         kill(vm);
-        let again = restore(&snapshot, &[], &[]);
+        let again = restore(&snapshot, &[]);
         (0..5).for_each(|_| again.wait_for(b't'));
         assert!(kill(again).output.bytes().all(|byte| byte == b't'));
     }
@@ -351,55 +286,10 @@ fn a_vm_restored_as_paused_waits_until_it_is_resumed() {
         let vm = letters(&[]);
         let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
         kill(vm);
-        let again = restore(&snapshot, &[], &["--paused"]);
+        let again = restore(&snapshot, &["--paused"]);
         let control = again.control();
         assert_eq!((control.status().phase, control.printed()), (Phase::Paused, 0));
         control.ask(&Request::Resume);
-        hundred(&again);
-        kill(again);
-    }
-}
-
-fn has_userfaultfd() -> bool {
-    const DEVICE: &str = "/dev/userfaultfd";
-    blixard_needs::check(File::options().read(true).write(true).open(DEVICE).is_ok(), DEVICE)
-}
-
-#[test]
-fn pages_are_loaded_on_demand_after_a_recorded_working_set() {
-    if possible() && has_userfaultfd() {
-        let vm = letters(&["--memory", "256"]);
-        vm.control().ask(&Request::Pause);
-        let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
-        let behind = next(&kill(vm).output, None);
-        let again = restore(&snapshot, &[], &["--userfault"]);
-        hundred(&again);
-        let set = File::create_new(snapshot.path("set")).unwrap();
-        assert_eq!(again.control().ask_with(&Request::WorkingSet, &[set.as_raw_fd()]).0, Reply::Done);
-        next(&kill(again).output, Some(behind));
-        // The guest has used only the pages of its counters and of its code.
-        assert!((24..2048).contains(&set.metadata().unwrap().len()));
-        for more in [&["--userfault"] as &[&str], &[]] {
-            let set = snapshot.path("set");
-            let again = restore(&snapshot, &[], &[&["--working-set", set.as_str()], more].concat());
-            hundred(&again);
-            let (whole, _) = Snapshot::take(&again.control(), SnapshotKind::Full);
-            next(&kill(again).output, Some(behind));
-            let last = restore(&whole, &[], &[]);
-            hundred(&last);
-            kill(last);
-        }
-    }
-}
-
-#[test]
-fn a_guest_with_a_paravirtual_clock_continues_with_pages_loaded_on_demand() {
-    if possible() && has_userfaultfd() {
-        let vm = Vm::run_file(&code::has_a_clock().elf_of(300_000), &["--control", "DIR/control"]);
-        hundred(&vm);
-        let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
-        kill(vm);
-        let again = restore(&snapshot, &[], &["--userfault"]);
         hundred(&again);
         kill(again);
     }
@@ -427,7 +317,7 @@ pub fn seal(state: &mut [u8], name: &str, content: usize, length: usize) {
 /// Restores a snapshot with this state. Returns how it was refused; `None` if it was not.
 pub fn refusal(snapshot: &Snapshot, state: &[u8]) -> Option<Ended> {
     std::fs::write(snapshot.path("state"), state).unwrap();
-    let vm = restore(snapshot, &[], &["--rng", "--paused"]);
+    let vm = restore(snapshot, &["--rng", "--paused"]);
     if let Some(control) = vm.try_control() {
         // The VMM may end before this request.
         let _ = control.try_ask(&Request::Kill);

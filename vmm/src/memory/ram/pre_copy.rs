@@ -1,9 +1,8 @@
-//! Copies memory while the VM runs, so that a snapshot or fork pauses it only for the rest.
+//! Copies memory while the VM runs, so that a snapshot pauses it only for the rest.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
 
 use blixard_vmm_api::snapshot::PRE_COPY_PIECE;
 
@@ -20,8 +19,7 @@ const _: () = assert!(PIECE_PAGES as u64 * 4096 == PRE_COPY_PIECE);
 const HELD_PIECES_MAX: u32 = 16;
 
 impl PreCopy {
-    pub(super) fn is_to(&self, file: Option<&File>) -> io::Result<bool> {
-        let Some(file) = file else { return Ok(self.for_fork) };
+    pub(super) fn is_to(&self, file: &File) -> io::Result<bool> {
         let [mine, other] = [self.file.metadata()?, file.metadata()?];
         Ok((mine.dev(), mine.ino()) == (other.dev(), other.ino()))
     }
@@ -38,11 +36,11 @@ impl PreCopy {
 }
 
 impl Ram {
-    /// Whether [`Self::pre_copy`] continues with this file, or without one, with the file for the next fork.
+    /// Whether [`Self::pre_copy`] continues with this file.
     ///
     /// # Errors
     /// The file cannot be identified.
-    pub fn pre_copies_to(&self, file: Option<&File>) -> Result<bool, RamError> {
+    pub fn pre_copies_to(&self, file: &File) -> Result<bool, RamError> {
         self.pre_copy.as_ref().map_or(Ok(false), |copy| copy.is_to(file)).map_err(RamError::Write)
     }
 
@@ -55,25 +53,18 @@ impl Ram {
         self.begin_tracking(vm)
     }
 
-    /// Starts to copy memory to `file`, or for the next fork. The VM must have been paused for a moment since
+    /// Starts to copy memory to `file`. The VM must have been paused for a moment since
     /// [`Self::prepare_pre_copy`], because only then does vhost-net record its writes.
     ///
     /// # Errors
     /// The pages with content cannot be found, or the file cannot be written.
-    pub fn begin_pre_copy(&mut self, vm: &Vm, file: Option<File>) -> Result<(), RamError> {
-        let for_fork = file.is_none();
-        let file = match file {
-            Some(file) => {
-                self.empty(&file)?;
-                Arc::new(file)
-            }
-            None => self.new_file()?,
-        };
+    pub fn begin_pre_copy(&mut self, vm: &Vm, file: File) -> Result<(), RamError> {
+        self.empty(&file)?;
         // In this order, a page that gets its first content in between is in the next log.
         self.collect(vm)?;
         let (missing, changed) = (self.content()?, Pages::new(sparse::size(&self.memory) / 4096));
         let round = missing.count();
-        self.pre_copy = Some(PreCopy { file, for_fork, missing, changed, bytes: 0, round, held_pieces: 0 });
+        self.pre_copy = Some(PreCopy { file, missing, changed, bytes: 0, round, held_pieces: 0 });
         Ok(())
     }
 

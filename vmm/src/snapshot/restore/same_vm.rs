@@ -1,7 +1,6 @@
 //! The parts of a restore for a VM that stays the same: one that was suspended, or is received.
 
 use blixard_vmm_api::VmConfig;
-use blixard_vmm_api::snapshot::Paging;
 use kvm_ioctls::VcpuFd;
 
 use super::{Restore, sections, set_tsc_frequency};
@@ -26,14 +25,12 @@ impl Restore {
             state,
             machine,
             memory,
-            layers: vec![],
+            file: None,
             working_set: WorkingSet::default(),
             // The time stamp counter stands still too, and the guest compares the two clocks.
             clock_went_on: false,
             is_template: false,
             options: config.memory,
-            paging: Paging::Map,
-            userfaultfd: None,
         };
         restore.check(config.vcpus, u64::from(config.memory_mib) * MIB)?;
         Ok(restore)

@@ -23,6 +23,7 @@ mod limit_test;
 mod model_test;
 pub mod request;
 mod serve;
+mod standby;
 #[cfg(test)]
 mod test;
 mod written;
@@ -52,6 +53,7 @@ use request::{
     DISCARD_SECTORS_MAX, ID_LENGTH, Limits, NoRequest, RANGES_MAX, ZERO_SECTORS_LIMITED, ZERO_SECTORS_MAX,
 };
 use serve::{Active, Work};
+pub use standby::Tracked;
 use written::Written;
 
 const QUEUE_SIZE: u16 = 256;
@@ -123,6 +125,7 @@ pub struct Block {
     counts: Counts,
     written: Written,
     changed: Changed,
+    standby: Option<Tracked>,
 }
 
 impl Block {
@@ -173,6 +176,7 @@ impl Block {
             counts: Counts::default(),
             written: Written::default(),
             changed: Changed::new(if read_only { 0 } else { limits.sectors.saturating_mul(512) }),
+            standby: None,
         })
     }
 
@@ -253,6 +257,9 @@ impl Block {
     /// Waits for requests in flight and drops their results. The whole disk then counts as written.
     fn abandon(&mut self) {
         self.engine.drain(&mut Vec::new());
+        for (offset, length) in self.active.iter().flat_map(Active::writes_in_flight) {
+            self.standby.iter().for_each(|standby| standby.wrote(offset, length));
+        }
         self.written.add_all(self.size());
     }
 
@@ -348,6 +355,7 @@ impl Block {
             counts: &mut self.counts,
             written: &mut self.written,
             changed: &mut self.changed,
+            standby: self.standby.as_ref(),
         };
         match act(active, &mut work) {
             Ok(true) => self.turn.ask(),
@@ -441,7 +449,7 @@ impl Device for Block {
         self.paused = paused;
         if paused {
             // A paused VM has no I/O in flight, so that its memory and its disks are from the same moment.
-            self.act(Active::drain, watch);
+            self.act(Active::settle, watch);
         }
         self.run(watch);
     }

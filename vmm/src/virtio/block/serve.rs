@@ -10,6 +10,7 @@ use super::counts::{Begun, Counts, Kind};
 use super::engine::{Engine, Finished, Operation};
 use super::gather::Gather;
 use super::request::{ID_LENGTH, Limits, Range, Request, Status, parse};
+use super::standby::Tracked;
 use super::written::Written;
 use crate::virtio::chain::Chain;
 use crate::virtio::device::{GuestMemory, Interrupt};
@@ -30,13 +31,19 @@ pub(super) struct Active {
     memory: Arc<GuestMemory>,
     pub queue: Queue,
     pub interrupt: Arc<dyn Interrupt>,
-    /// The newest request, held back by the rate limit or because the backing has no room for its zeroes. In
-    /// the second case it has been admitted and counted, and has a start time.
+    /// The newest request, held back by the rate limit, by the standby, or because the backing has no room for
+    /// its zeroes. In the last case it has been admitted and counted, and has a start time.
     held: Option<(Chain, Option<Paid>)>,
     /// The backing has no room, so no request is started.
     pub full: bool,
     /// The newest request was a discard or wrote zeroes. These block the thread, so each ends the turn.
     has_blocked: bool,
+    /// The standby has held a request back.
+    is_gated: bool,
+    /// A write or a flush is among the answers that are not published.
+    has_answered_write: bool,
+    /// These answers wait, because the standby's bound is exceeded.
+    withholds: bool,
     /// Writes and flushes that wait for room.
     waiting: Vec<Finished>,
     /// Requests that the engine works on, by the head of their chain.
@@ -74,6 +81,15 @@ pub(super) struct Work<'a> {
     pub counts: &'a mut Counts,
     pub written: &'a mut Written,
     pub changed: &'a mut Changed,
+    pub standby: Option<&'a Tracked>,
+}
+
+impl Work<'_> {
+    /// Records a write that has finished or failed.
+    fn wrote(&mut self, offset: u64, length: u64) {
+        self.written.add(offset, length);
+        self.standby.iter().for_each(|standby| standby.wrote(offset, length));
+    }
 }
 
 impl Active {
@@ -87,6 +103,9 @@ impl Active {
             held: None,
             full: false,
             has_blocked: false,
+            is_gated: false,
+            has_answered_write: false,
+            withholds: false,
             waiting: Vec::new(),
             spare: Vec::new(),
             done: Vec::new(),
@@ -106,6 +125,16 @@ impl Active {
     /// Offset and length of each write that has begun and is not complete, also if it waits for room.
     pub fn writes_in_flight(&self) -> impl Iterator<Item = (u64, u64)> {
         self.in_flight.iter().flatten().map(|request| request.writes)
+    }
+
+    /// Whether the standby has kept something waiting, and no longer does. True only once.
+    pub fn may_go_on(&mut self, standby: Option<&Tracked>) -> bool {
+        let may = (self.is_gated && standby.is_none_or(Tracked::may_write))
+            || (self.withholds && !standby.is_some_and(Tracked::is_late));
+        if may {
+            (self.is_gated, self.withholds) = (false, false);
+        }
+        may
     }
 
     /// Begins requests and completes finished ones. Returns true if work is left for another turn.
@@ -143,7 +172,7 @@ impl Active {
             self.begin(chain, begun, work)?;
             let has_blocked = std::mem::take(&mut self.has_blocked);
             if self.held.is_some() {
-                // The limiter's timer or `try_again` continues with it.
+                // The limiter's timer, the standby or `try_again` continues with it.
                 return Ok(false);
             }
             if has_blocked {
@@ -151,7 +180,7 @@ impl Active {
             }
             let now = transferred(work.counts);
             if now - published >= BYTES_PER_ANSWER {
-                self.publish()?;
+                self.publish(work.standby)?;
                 published = now;
             }
             if now - before >= BYTES_PER_TURN {
@@ -168,7 +197,7 @@ impl Active {
         if may_wait && !self.queue.has_available()? {
             let has_arrived = self.gather.wait(|limit| self.queue.poll(limit))?;
             if !has_arrived {
-                self.publish()?;
+                self.publish(work.standby)?;
             }
             work.counts.read_clock();
         }
@@ -202,6 +231,13 @@ impl Active {
         Ok(false)
     }
 
+    /// Drains the queue of a paused VM. A snapshot has no place for answers that the standby withholds, so
+    /// they are published. Their requests have begun within the bound.
+    pub fn settle(&mut self, work: &mut Work<'_>) -> Result<bool, BlockFailure> {
+        self.drain(work)?;
+        self.publish(None).map(|()| false)
+    }
+
     fn finish_all(&mut self, done: &mut Vec<Finished>, work: &mut Work<'_>) -> Result<(), BlockFailure> {
         if !done.is_empty() {
             work.counts.read_clock();
@@ -209,10 +245,15 @@ impl Active {
         for finished in done.drain(..) {
             self.finish(finished, work)?;
         }
-        self.publish()
+        self.publish(work.standby)
     }
 
-    fn publish(&mut self) -> Result<(), BlockFailure> {
+    fn publish(&mut self, standby: Option<&Tracked>) -> Result<(), BlockFailure> {
+        self.withholds = self.has_answered_write && standby.is_some_and(Tracked::is_late);
+        if self.withholds {
+            return Ok(());
+        }
+        self.has_answered_write = false;
         if self.queue.publish()? {
             self.interrupt.used(self.queue.index());
         }
@@ -222,6 +263,11 @@ impl Active {
     /// Begins a request. `paid` is set if it waited for room.
     fn begin(&mut self, chain: Chain, paid: Option<Paid>, work: &mut Work<'_>) -> Result<(), BlockFailure> {
         let request = parse(&chain, &self.memory, work.limits)?;
+        let only_reads = matches!(request, Ok(Request::Read(..) | Request::Id) | Err(_));
+        if !only_reads && work.standby.is_some_and(|standby| !standby.may_write()) {
+            (self.held, self.is_gated) = (Some((chain, paid)), true);
+            return Ok(());
+        }
         // The guest may have changed the request while it waited. One that costs more, or is of another kind,
         // is charged and counted like a new one.
         let covers = |paid: &Paid, (bytes, operations)| bytes <= paid.cost.0 && operations <= paid.cost.1;
@@ -237,10 +283,9 @@ impl Active {
                 return Ok(());
             }
         }
-        let counts = &mut *work.counts;
         let request = match request {
             Ok(request) => request,
-            Err(status) => return self.answer(chain, 0, status, counts),
+            Err(status) => return self.answer(chain, 0, status, work.counts),
         };
         let mut buffers = self.spare.pop().unwrap_or_else(|| IoVecs::new(&self.memory));
         buffers.clear();
@@ -249,25 +294,26 @@ impl Active {
             Request::Id => {
                 let mut writer = chain.writer(&self.memory);
                 writer.write(work.id)?;
-                return self.answer(chain, ID_LENGTH, Status::Ok, counts);
+                return self.answer(chain, ID_LENGTH, Status::Ok, work.counts);
             }
             Request::Discard(ranges) => {
                 // This may take long: publish what is finished.
-                self.publish()?;
+                self.publish(work.standby)?;
                 self.has_blocked = true;
-                let begun = counts.begin(Kind::Discard);
+                let begun = work.counts.begin(Kind::Discard);
                 let discard = |r: &Range| work.engine.backing().discard(r.offset, r.length);
                 ranges.iter().for_each(|r| work.changed.add(r.offset, r.length));
                 let status = each(&ranges, discard);
-                ranges.iter().for_each(|r| work.written.add(r.offset, r.length));
-                counts.read_clock();
-                counts.end(begun);
-                return self.answer(chain, 0, status, counts);
+                ranges.iter().for_each(|r| work.wrote(r.offset, r.length));
+                self.has_answered_write = true;
+                work.counts.read_clock();
+                work.counts.end(begun);
+                return self.answer(chain, 0, status, work.counts);
             }
             Request::WriteZeroes(ranges) => {
-                self.publish()?;
+                self.publish(work.standby)?;
                 self.has_blocked = true;
-                let begun = paid.map_or_else(|| counts.begin(Kind::WriteZeroes), |paid| paid.begun);
+                let begun = paid.map_or_else(|| work.counts.begin(Kind::WriteZeroes), |paid| paid.begun);
                 let full = Cell::new(false);
                 let zero = |r: &Range| {
                     let result = work.engine.write_zeroes(r.offset, r.length, r.unmap);
@@ -275,7 +321,8 @@ impl Active {
                 };
                 ranges.iter().for_each(|r| work.changed.add(r.offset, r.length));
                 let mut status = each(&ranges, zero);
-                ranges.iter().for_each(|r| work.written.add(r.offset, r.length));
+                ranges.iter().for_each(|r| work.wrote(r.offset, r.length));
+                self.has_answered_write = true;
                 if self.durable && status == Status::Ok && work.engine.flush().is_err() {
                     status = Status::IoError;
                 }
@@ -286,17 +333,17 @@ impl Active {
                     self.held = Some((chain, Some(Paid { begun, cost })));
                     return Ok(());
                 }
-                counts.read_clock();
-                counts.end(begun);
-                return self.answer(chain, 0, status, counts);
+                work.counts.read_clock();
+                work.counts.end(begun);
+                return self.answer(chain, 0, status, work.counts);
             }
             Request::Read(offset, length) => {
-                counts.read_bytes += length as u64;
+                work.counts.read_bytes += length as u64;
                 buffers.add_writable(chain.writer(&self.memory).split(length)?)?;
                 (Operation::Read(offset), length, Kind::Read)
             }
             Request::Write(offset, length) => {
-                counts.write_bytes += length as u64;
+                work.counts.write_bytes += length as u64;
                 writes = (offset, length as u64);
                 work.changed.add(offset, length as u64);
                 let mut reader = chain.reader(&self.memory);
@@ -308,14 +355,14 @@ impl Active {
         };
         let id = chain.head();
         let Some(slot) = self.in_flight.get_mut(usize::from(id)) else { return Ok(()) };
-        let begun = counts.begin(kind);
+        let begun = work.counts.begin(kind);
         *slot = Some(InFlight { chain, filled: u32::try_from(filled).unwrap_or(0), writes, begun });
         let bytes = buffers.left();
         match work.engine.start(id, operation, buffers) {
             Some(finished) => {
-                counts.read_clock();
+                work.counts.read_clock();
                 if work.engine.backing().is_cached() {
-                    self.gather.served(bytes, counts.since(begun));
+                    self.gather.served(bytes, work.counts.since(begun));
                 }
                 self.finish(finished, work)
             }
@@ -329,13 +376,14 @@ impl Active {
             self.waiting.push(finished);
             return Ok(());
         }
-        let Finished { id, buffers, result, .. } = finished;
+        let Finished { id, buffers, result, operation } = finished;
+        self.has_answered_write |= !matches!(operation, Operation::Read(_));
         self.spare.push(buffers);
         let request = self.in_flight.get_mut(usize::from(id)).and_then(Option::take);
         let Some(InFlight { chain, filled, writes: (offset, length), begun }) = request else {
             return Ok(());
         };
-        work.written.add(offset, length);
+        work.wrote(offset, length);
         // The memory was marked when the read began, but a copy of the running VM may have taken those marks.
         iovec::mark_filled(&self.memory, chain.writer(&self.memory).split(filled as usize)?)?;
         let counts = &mut *work.counts;
