@@ -45,6 +45,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         return Ok(());
     }
     tracking::after_exit(host, vm);
+    crate::periods::after_exit(host, vm);
     crate::named::stored::after_exit(host, vm);
     let out_of_memory = matches!(&host.cgroups, Ok(Some(tree)) if tree.ended_by_memory(vm));
     let mut end = {

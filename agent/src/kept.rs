@@ -118,7 +118,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
     // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
     let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
-    let volume = KeptDisk { image, shared: false, ..describe(host, id, vm) };
+    let volume = KeptDisk { image, shared: false, diverged: false, ..describe(host, id, vm) };
     put_in_state(host, volume, State::Leaving, || host.disks.adopt(saved, id).map_err(KeptError::Volume))
 }
 
@@ -127,7 +127,7 @@ pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(
 /// # Errors
 /// See [`KeptError`].
 pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u64) -> Result<(), KeptError> {
-    let volume = KeptDisk { image: None, shared: false, ..describe(host, id, vm) };
+    let volume = KeptDisk { image: None, shared: false, diverged: false, ..describe(host, id, vm) };
     let fill = || host.disks.import(id, size_bytes, file).map(|()| size_bytes).map_err(KeptError::Import);
     put_in_state(host, volume, State::Leaving, fill)
 }
@@ -237,7 +237,7 @@ fn describe(host: &Host, id: VmId, vm: VmId) -> KeptDisk {
         since_ms: unix_ms(),
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
         vm_removed: core.keep_plan(vm).is_some(),
-        diverged: false,
+        diverged: core.plan.as_ref().is_some_and(|plan| plan.standby.diverged.contains(&vm)),
         image: recorded.and_then(|recorded| recorded.image),
         shared: recorded.is_none() && core.named.is_shared(vm),
     }
@@ -318,13 +318,13 @@ pub fn free_id(host: &Host, id: VmId) -> Result<(), Problem> {
     })
 }
 
-/// Moves a kept disk to another project.
+/// Lets a named volume of this project get a kept disk, also one that has diverged.
 ///
 /// # Errors
 /// There is none, it is in use, or its description cannot be written.
 pub fn assign(host: &Host, id: VmId, project: ProjectName) -> Result<(), Problem> {
     change_reserved(host, id, |volume| {
-        let moved = KeptDisk { project, ..volume };
+        let moved = KeptDisk { project, diverged: false, ..volume };
         write_description(host, &moved)?;
         tracing::info!(%id, project = moved.project.as_str(), "moved a kept volume to another project");
         host.kept.disks().insert(id, (moved, State::Leaving));

@@ -7,7 +7,6 @@
 use std::path::Path;
 
 use blixard_agent_api::client::LEASE_FILE;
-use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Generation, HeldLease, VmPlan};
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +31,7 @@ pub struct Lease {
 
 /// Whether a VM may run now. Pure.
 pub fn allows(lease: Option<&Lease>, now_ms: u64, plan: &VmPlan) -> bool {
-    plan.on_lease_end == OnLeaseEnd::RunOn || lease.is_none_or(|lease| now_ms < lease.until_ms)
+    !plan.freezes() || lease.is_none_or(|lease| now_ms < lease.until_ms)
 }
 
 /// The lease with which an agent starts; `None` on a host without leases.

@@ -17,7 +17,7 @@ use crate::share::daemon::is_daemon;
 use crate::system::unix_ms;
 use crate::vm::{ExitedVmm, Vm, VmmState};
 use crate::vmm_watch::VmmProcess;
-use crate::{exit, kept, moves, named, process, saved, snapshot, vmm_link};
+use crate::{copy_files, exit, kept, moves, named, process, saved, snapshot, vmm_link};
 
 /// How long a spare VMM may take to notice that its agent has died. After that it counts as the VM's VMM.
 const SPARE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -39,6 +39,7 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
     let files = folders(&host.config.state.join("vm"));
     let planned: BTreeMap<VmId, Arc<VmPlan>> = host.core().planned.clone();
 
+    copy_files::load(host, &mut volumes).map_err(|e| format!("cannot read the copies of standbys: {e}"))?;
     kept::load(host, &volumes).map_err(|e| format!("cannot read the kept volumes: {e}"))?;
     // A VM and a named volume have the same id while one waits for the other to leave. The disk is the VM's
     // if the ledger has the VM, and otherwise the named volume's.

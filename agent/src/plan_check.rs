@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX};
+use blixard_agent_api::standby::StandbyPlan;
 use blixard_agent_api::storage::{STORAGES_MAX, StoragePlan};
 use blixard_agent_api::{HostPlan, MovesPlan, PlanChange, ProjectStr, VmPlan};
 use blixard_netd_api::NicId;
@@ -64,6 +65,7 @@ pub fn check(plan: &HostPlan) -> Result<(), String> {
     }
     check_storage(plan)?;
     check_moves(&plan.moves)?;
+    check_copies(&plan.standby)?;
     let mut vms = BTreeSet::new();
     for vm in &plan.vms {
         check_vm(vm, &networks).map_err(|problem| format!("VM {}: {problem}", vm.vm))?;
@@ -132,6 +134,20 @@ fn check_moves(moves: &MovesPlan) -> Result<(), String> {
         }
         if moved.live.is_some_and(|vm| !moved.vms.contains(&vm)) {
             return Err(wrong("live: not one of its VMs"));
+        }
+    }
+    Ok(())
+}
+
+fn check_copies(standby: &StandbyPlan) -> Result<(), String> {
+    let mut ids = BTreeSet::new();
+    for (project, copy) in
+        standby.groups.values().flat_map(|it| it.copies.iter().map(|copy| (&it.project, copy)))
+    {
+        let checked = check_size(copy.size_bytes).and_then(|()| check_project(project));
+        checked.map_err(|problem| format!("copy {}: {problem}", copy.id))?;
+        if !ids.insert(copy.id) {
+            return Err(format!("copy {}: listed twice", copy.id));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use crate::execute;
 use crate::failure::{Cause, Failure};
 use crate::host::{Core, Host, HostCheck, NextAction};
 use crate::steps::Step;
-use crate::{host_check, moves, named, vmm_link};
+use crate::{host_check, moves, named, standby, vmm_link};
 
 #[derive(Debug)]
 enum Job {
@@ -92,10 +92,12 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         }
         // Before the VMs, because some may wait for a volume.
         moves::dispatch(host, &mut core);
+        standby::dispatch(host, &mut core);
         named::work::dispatch(host, &mut core);
         crate::storage_check::dispatch(host, &mut core);
         for vm in in_order(&mut core) {
             let lost_link = core.vms.get(&vm).is_some_and(|entry| entry.must_connect(now));
+            standby::tell_vmm(&mut core, vm);
             let next = core.next_action(vm, host);
             let Some(entry) = core.vms.get_mut(&vm) else { continue };
             if !entry.busy && (next != NextAction::Nothing || lost_link) {
@@ -107,7 +109,11 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         }
         let timer = core.timers.first().map(|(at, _)| *at);
         let retries = [core.named.deadline(now), core.moves.deadline(now), core.storages.deadline()];
-        let deadline = [timer, core.checks.deadline()].into_iter().chain(retries).flatten().min();
+        let deadline = [timer, core.checks.deadline(), core.copies.deadline()]
+            .into_iter()
+            .chain(retries)
+            .flatten()
+            .min();
         core = host.wait_for_work(core, deadline);
     }
 }

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Generation, HostPlan, PlanChange};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
@@ -29,7 +28,7 @@ pub struct Terms {
 impl Terms {
     /// The terms of a plan.
     pub fn of(plan: &HostPlan) -> Self {
-        let run_on = plan.vms.iter().filter(|vm| vm.on_lease_end == OnLeaseEnd::RunOn);
+        let run_on = plan.vms.iter().filter(|vm| !vm.freezes());
         Self { generation: plan.generation, run_on: run_on.map(|vm| vm.vm).collect() }
     }
 

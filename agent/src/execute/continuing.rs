@@ -138,12 +138,13 @@ fn launch(
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = launching::open_disks(host, plan)?;
     tracking::before_launch(host, plan).map_err(|e| format!("cannot track the changes of its disks: {e}"))?;
+    let wakes = matches!(origin, Origin::Memory | Origin::Stream);
+    let standby = launching::track_for_standby(host, plan, wakes)?;
     launch::clear_exit_record(&host.config.files_of(vm))?;
     let (boot, writes) = (host.boot_id.clone(), vm_disks::to_record(plan));
     let position = host.record(Record::Launching { vm, start, boot, writes })?;
     // If a power loss erased this record, a second receiver would be taken for the one that has the VM. A
     // guest that wakes gets its flush later.
-    let wakes = matches!(origin, Origin::Memory | Origin::Stream);
     if !wakes {
         host.ledger.sync_to(position)?;
     }
@@ -165,6 +166,7 @@ fn launch(
         mtu: mtu(host, plan),
         name_options: launching::name_options(host),
         cpu: None,
+        standby,
     };
     let process = launch::invocation(plan, resources).and_then(|invocation| invocation.launch(&jail))?;
     let process = launching::attach_vmm(host, vm, process)?;

@@ -10,6 +10,7 @@ use blixard_agent_api::{BlobRef, VmPlan};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::cpu::WAY_OUT;
 use blixard_vmm_api::names::NameOptions;
+use blixard_vmm_api::standby::Tracking;
 
 use super::planned::{mtu, plan, slot};
 use super::serving;
@@ -22,7 +23,7 @@ use crate::record::{ProcessId, Record, Slot};
 use crate::system::{monotonic_us, unix_ms};
 use crate::template::spare;
 use crate::vmm_watch::VmmProcess;
-use crate::{exit, passthrough, process, snapshot, template, tracking, vm_disks, vmm_link};
+use crate::{exit, passthrough, periods, process, snapshot, template, tracking, vm_disks, vmm_link};
 
 /// In the report of a warm start: the part of the launch that opens the template.
 const TEMPLATE_STEP: &str = "template";
@@ -91,6 +92,15 @@ pub(super) fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Fai
         }
     }
     Ok(opened)
+}
+
+pub(super) fn track_for_standby(
+    host: &Host,
+    plan: &VmPlan,
+    wakes: bool,
+) -> Result<Option<Tracking>, Failure> {
+    let tracking = periods::before_launch(host, plan, wakes);
+    Ok(tracking.map_err(|error| format!("cannot track its disks for their standby: {error}"))?)
 }
 
 /// Takes the TAPs for a VMM. After a failed attempt the nics are opened again, unless the agent `keeps` them.
@@ -174,6 +184,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     }
     tracking::before_launch(host, &plan)
         .map_err(|e| format!("cannot track the changes of its disks: {e}"))?;
+    let standby = track_for_standby(host, &plan, false)?;
     // If the agent dies before it records the process, the next one finds out here whether the VMM has run.
     launch::clear_exit_record(&host.config.files_of(vm))?;
     let outdated = host.core().recorded(vm).filter(|recorded| recorded.image != Some(plan.image)).cloned();
@@ -213,6 +224,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         mtu: mtu(host, &plan),
         name_options: name_options(host),
         cpu,
+        standby,
     };
     let (mut handover, mut origin) = (None, None);
     let launched = launch::invocation(&plan, resources).and_then(|invocation| {

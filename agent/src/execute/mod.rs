@@ -27,7 +27,7 @@ use crate::record::{Arrival, Record, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::{Role, Step, has_history};
 use crate::system::{monotonic_us, unix_ms};
 use crate::vm::{Receiving, StartProgress, StopRequest, Vm, VmmState, stop_grace};
-use crate::{durable, exit, kept, launch, shutdown};
+use crate::{copy_files, durable, exit, kept, launch, shutdown};
 
 /// The name of a step in the report; `None` if it is not reported.
 fn name(step: &Step) -> Option<&'static str> {
@@ -103,7 +103,7 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         }
         Step::RemoveVolume => {
             host.record(Record::Discard { vm })?;
-            host.disks.remove(vm).map_err(|e| Failure::temporary(&e))?;
+            copy_files::remove_disk(host, vm).map_err(|e| Failure::temporary(&e))?;
             // The user's next command may come before the next poll.
             host.note_full_disk();
             host.change(vm, Vm::lost_volume);

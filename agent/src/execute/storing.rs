@@ -73,13 +73,17 @@ pub(super) fn release_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
 pub(super) fn make_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
     host.change(vm, |entry| entry.observed.storage = true);
-    let size = match &plan.fork {
-        Some(fork) => {
+    let has_run = host.core().recorded(vm).is_some_and(|recorded| recorded.ran);
+    let there = host.change(vm, |entry| entry.observed.volume_bytes.filter(|_| has_run));
+    let size = match (there, &plan.fork) {
+        // The ledger lacks a disk that has a user's data, such as a promoted copy.
+        (Some(size), _) => size,
+        (None, Some(fork)) => {
             // A flush for another fork may be moving the snapshot, so a missing file is worth a retry.
             let copied = host.disks.create_from(vm, &snapshot::volume(host, fork));
             copied.map_err(|e| Failure::new(no_volume(host, &e).reason, false))?
         }
-        None => {
+        (None, None) => {
             let size = plan.volume.size_bytes;
             host.disks.create(vm, size).map_err(|e| no_volume(host, &e))?;
             size

@@ -265,6 +265,7 @@ pub(super) fn close_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
 pub(super) fn forget_vmm(host: &Host, vm: VmId) {
     if host.core().saved(vm).is_some() {
         tracking::after_exit(host, vm);
+        crate::periods::after_exit(host, vm);
     }
     named::stored::after_exit(host, vm);
     let reason = exit::reason(host, vm);

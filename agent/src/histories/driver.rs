@@ -9,6 +9,7 @@ use std::time::Duration;
 use blixard_vmm_api::VmId;
 
 use super::files::{Histories, Stamp, Writer};
+use super::periods::{Keeper, Period, Periods};
 use crate::disk::file_copy::FileCopy;
 use crate::disk::{DiskDriver, DiskError, Saved, Space};
 
@@ -19,12 +20,14 @@ pub struct TrackedDisks {
     pub inner: Box<dyn DiskDriver>,
     /// The histories.
     pub histories: Arc<Histories>,
+    /// The periods for standbys.
+    pub periods: Arc<Periods>,
 }
 
 impl TrackedDisks {
     fn forget(&self, volume: VmId) -> Result<(), DiskError> {
         let failed = |source| DiskError::Io { operation: "end the change tracking of", source };
-        self.histories.forget(volume).map_err(failed)
+        self.histories.forget(volume).and_then(|()| self.periods.forget(volume)).map_err(failed)
     }
 
     /// Who writes to the volume if its history is complete.
@@ -77,7 +80,20 @@ impl DiskDriver for TrackedDisks {
         let held = self.histories.hold(volume, Duration::ZERO);
         let stored = held.as_ref().and_then(|held| held.load());
         let complete = stored.filter(|(writer, _)| self.at_rest(volume).as_ref() == Some(writer));
+        let before = self.periods.of(volume).and_then(|_| self.at_rest(volume));
         self.inner.grow(volume, size_bytes)?;
+        // The copy of a standby grows by zeros too.
+        let grown = |period: Option<&Period>| match (period?, self.at_rest(volume)?) {
+            (&Period { number, keeper: Keeper::Nobody { stamp: old, has_cut } }, Writer::Nobody(stamp))
+                if before == Some(Writer::Nobody(old)) =>
+            {
+                Some(Period { number, keeper: Keeper::Nobody { stamp, has_cut } })
+            }
+            _ => None,
+        };
+        if let Err(error) = self.periods.update(volume, grown) {
+            tracing::warn!(%volume, %error, "cannot store the period of a volume that has grown");
+        }
         if let (Some(held), Some((_, history))) = (held, complete)
             && let Some(Err(error)) = self.at_rest(volume).map(|writer| held.store(&writer, &history))
         {

@@ -129,6 +129,14 @@ impl Histories {
     }
 }
 
+/// Creates the witness if there is none.
+pub(super) fn make_witness(witness: &Path) -> io::Result<()> {
+    match File::create_new(witness) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created.and_then(|_| durable::sync_folder_of(witness)),
+    }
+}
+
 /// Exclusive use of the history of one volume.
 #[derive(Debug)]
 pub struct Held<'a> {
@@ -154,10 +162,7 @@ impl Held<'_> {
             return Err(io::Error::other("the volume was changed meanwhile"));
         }
         durable::folder(folder)?;
-        match File::create_new(witness) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => created.and_then(|_| durable::sync_folder_of(witness))?,
-        }
+        make_witness(witness)?;
         let mut bytes = serde_json::to_vec(&(writer, history))?;
         bytes.extend(self.histories.checksum(self.volume, &bytes)?);
         durable::replace(&self.histories.path(self.volume), &bytes)

@@ -98,11 +98,14 @@ impl Kept {
         self.disks().contains_key(&id)
     }
 
-    /// The kept disks of a VM, without those that a VM of another project left under the same id.
+    /// The kept disks of a VM, without diverged ones, and those that a VM of another project left under
+    /// the same id.
     fn of(&self, vm: VmId, project: &ProjectStr) -> Vec<KeptDisk> {
         let disks = self.disks();
         let of_it = disks.values().filter(|(disk, state)| {
-            (disk.vm, *state) == (vm, State::Here) && !projects_differ(&disk.project, project)
+            (disk.vm, *state) == (vm, State::Here)
+                && !disk.diverged
+                && !projects_differ(&disk.project, project)
         });
         of_it.map(|(disk, _)| disk.clone()).collect()
     }

@@ -18,7 +18,7 @@ use crate::disk::{self, DiskDriver};
 use crate::error::sentence;
 use crate::freezer::Freezer;
 use crate::guest_init::{self, GuestInit};
-use crate::histories::{Histories, TrackedDisks};
+use crate::histories::{Histories, Periods, TrackedDisks};
 use crate::host_memory::HostMemory;
 use crate::jail::Program;
 use crate::ledger::{self, Ledger, LedgerError, Position};
@@ -31,6 +31,7 @@ use crate::vmm_watch::Watch;
 
 pub(crate) mod age;
 mod checks;
+pub(crate) mod copies;
 mod images;
 pub(crate) mod kept;
 mod keys;
@@ -87,6 +88,8 @@ pub struct Host {
     pub storages: Arc<Storages>,
     /// The changes of volumes that are backed up.
     pub(crate) histories: Arc<Histories>,
+    /// The periods of disks that have a standby.
+    pub(crate) periods: Arc<Periods>,
     /// Kept disks, whose VMs have left this host.
     pub kept: Kept,
     /// Templates, from which VMs start warm.
@@ -142,6 +145,8 @@ impl Host {
         let (ledger, recorded) = Ledger::open(&config.state.join(ledger::FILE)).map_err(|e| sentence(&e))?;
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
         let histories = Arc::new(Histories::new(&config.state));
+        let periods = Periods::load(&config.state).map_err(|e| format!("cannot read the periods: {e}"))?;
+        let periods = Arc::new(periods);
         let storages = Arc::new(Storages::new(&config));
         let memory_mib = HostMemory::read(&cgroups)?.total_mib;
         let host = Self {
@@ -152,9 +157,11 @@ impl Host {
             disks: Box::new(TrackedDisks {
                 inner: Box::new(StoredDisks { local: disk::open(&config)?, storages: Arc::clone(&storages) }),
                 histories: Arc::clone(&histories),
+                periods: Arc::clone(&periods),
             }),
             storages,
             histories,
+            periods,
             kept: Kept::default(),
             templates: Templates::new(TemplateLimits::of(&config)),
             cgroups,
@@ -352,7 +359,7 @@ impl Host {
         self.wake.notify_one();
     }
 
-    /// Updates the report after the list of kept disks has changed.
+    /// Updates the report after the list of kept disks or of copies has changed.
     pub fn kept_changed(&self) {
         self.core().revision += 1;
         self.report_changed.notify_all();

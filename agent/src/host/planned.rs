@@ -80,6 +80,7 @@ impl Core {
     fn set_host_parts(&mut self, plan: &HostPlan) {
         self.removed = plan.removed.iter().copied().collect();
         self.moves.set_plan(plan);
+        self.copies.set_plan(plan);
         self.named.set_plan(plan, &mut self.strays);
         self.named.set_images(plan);
         self.storages.set_plan(&plan.storage.pools);

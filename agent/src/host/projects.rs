@@ -42,7 +42,9 @@ impl Core {
     pub fn removed_by_owners(&self, plan: &HostPlan) -> Vec<VmId> {
         let is_foreign = |vm: &&VmPlan| projects_differ(self.recorded_project(vm.vm), &vm.project);
         let foreign: BTreeSet<VmId> = plan.vms.iter().filter(is_foreign).map(|vm| vm.vm).collect();
-        let is_own = |id: &VmId| !foreign.contains(id) && !self.is_to_be_kept(*id);
+        let is_own = |id: &VmId| {
+            !foreign.contains(id) && !self.is_to_be_kept(*id) && !plan.standby.diverged.contains(id)
+        };
         let is_of_other = |id: &VmId| {
             plan.removed_projects.get(id).is_some_and(|project| self.is_of_other_project(*id, project))
         };

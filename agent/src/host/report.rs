@@ -88,7 +88,7 @@ impl Host {
             storages: core.storages.report(),
             cpu: self.cpu.get().cloned(),
             wanted_keys: core.wanted_keys(),
-            copies: Default::default(),
+            copies: core.report_copies(),
             arriving: core
                 .arriving_vms()
                 .chain(core.moves.arriving())

@@ -10,6 +10,7 @@ use blixard_vmm_api::VmId;
 
 use super::Host;
 use super::checks::Schedule;
+use super::copies::Copies;
 use super::moves::Moves;
 use super::named::Named;
 use super::report_log::ReportLog;
@@ -71,6 +72,8 @@ pub struct Core {
     pub named: Named,
     /// Moves from and to this host.
     pub(crate) moves: Moves,
+    /// Copies of the disks of other hosts.
+    pub(crate) copies: Copies,
     /// Whether this host can use the storages.
     pub(crate) storages: Checks,
     /// Networks that exist as specified.
@@ -282,7 +285,7 @@ impl Core {
         if self.plan.is_none() {
             return NextAction::Nothing;
         }
-        if self.waits_for_volume(vm) {
+        if self.waits_for_volume(vm) || (self.waits_for_copy(vm) && self.recorded(vm).is_none()) {
             return NextAction::Nothing;
         }
         let (desired, observed) = self.view(vm, host);
@@ -356,9 +359,11 @@ impl Core {
         NextAction::Nothing
     }
 
-    /// Whether this host has a VM that is recorded or runs, or a named volume.
+    /// Whether this host has a VM that is recorded or runs, a named volume, or a copy.
     pub fn has_vms(&self) -> bool {
-        self.named.has_any() || self.vms.values().any(|vm| vm.recorded.is_some() || vm.vmm.is_running())
+        self.named.has_any()
+            || !self.copies.found.is_empty()
+            || self.vms.values().any(|vm| vm.recorded.is_some() || vm.vmm.is_running())
     }
 
     /// Names of VMs that are here but not in this plan.

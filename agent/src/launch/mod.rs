@@ -18,6 +18,7 @@ use blixard_vmm_api::config::{ConfigError, PASSTHROUGH_ARGUMENT, PassthroughConf
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::names::NameOptions;
+use blixard_vmm_api::standby::Tracking;
 use blixard_vmm_api::streams::StreamMode;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, listen, socket};
@@ -132,6 +133,8 @@ pub struct Resources<'a> {
     pub name_options: NameOptions,
     /// The processor features of a guest that boots. Any other guest keeps those that it has.
     pub cpu: Option<Baseline>,
+    /// How the VMM tracks writes, if the VM has a standby.
+    pub standby: Option<Tracking>,
 }
 
 /// Whether the host's kernel can pass the frames of the VM's nic. It does not count them, so a nic with a
@@ -155,6 +158,7 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
     let mut config =
         config_from(plan, resources.slot, resources.mtu, resources.vhost.is_some(), resources.origin)
             .map_err(LaunchError::Config)?;
+    config.standby = resources.standby;
     config.cpu = resources.cpu.filter(|_| !config.kernel.is_empty());
     if let Some(guest) = &mut config.guest {
         guest.name_options = match &plan.domains {

@@ -24,6 +24,7 @@ mod source;
 mod target;
 
 pub use marks::{before_plan, dispatch, load};
+pub use part::Place;
 
 /// Carries out one step of a move.
 ///

@@ -203,14 +203,19 @@ fn create(host: &Host, id: MoveId, mark: &Mark, parts: &[Part], facts: &Facts) -
     for (index, &Part { name, size_bytes, .. }) in parts.iter().enumerate() {
         let (of_file, of_volume) =
             (|error| not_created(&label(name), &error), |error| no_volume(name, &error));
+        let create_disk = |disk| {
+            let is_copy =
+                name == PartName::Disk(disk) && crate::copy_files::give_to_move(host, id, disk, size_bytes)?;
+            if is_copy { Ok(()) } else { incoming::create_blank(host, disk, size_bytes) }
+        };
         match place(host, id, mark, index, name) {
             Place::Volume(vm) if mark.vms.contains(&vm) => {
                 // From now on the removal of the VM looks for its disk.
                 host.change_known(vm, |entry| entry.observed.storage = true);
-                incoming::create_blank(host, vm, size_bytes).map_err(of_volume)?;
+                create_disk(vm).map_err(of_volume)?;
             }
             Place::Volume(volume) => {
-                incoming::create_blank(host, volume, size_bytes).map_err(of_volume)?;
+                create_disk(volume).map_err(of_volume)?;
                 let recorded = match (name, facts.shared.get(&volume)) {
                     (PartName::Shared(_), Some(like)) => {
                         incoming::make_shared(host, volume, size_bytes, *like)

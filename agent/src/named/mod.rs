@@ -38,6 +38,9 @@ impl Core {
         if self.waits_for_vm(id) {
             return Next::Nothing;
         }
+        if self.waits_for_copy(id) && volume.plan.is_some() {
+            return Next::Wait;
+        }
         let known = volume.known();
         // Searching the kept disks takes time, so this is done only if the result matters.
         let missing = known.plan.filter(|_| known.size_bytes.is_none());

@@ -20,7 +20,7 @@ use crate::host::named::{NAMED_EPOCH, Volume};
 use crate::host::{Core, Host, HostCheck};
 use crate::vm::Failing;
 use crate::volume_steps::{Next, Step};
-use crate::{durable, kept, snapshot};
+use crate::{copy_files, durable, kept, snapshot};
 
 /// Largest record in bytes.
 const FILE_BYTES_MAX: usize = 4096;
@@ -286,7 +286,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
                 return Err(reason.into());
             }
             if step == Step::Remove {
-                host.disks.remove(id).map_err(|error| sentence(&error))?;
+                copy_files::remove_disk(host, id).map_err(|error| sentence(&error))?;
                 tracing::info!(volume = %id, "deleted a named volume");
             } else {
                 kept::keep(host, id).map_err(|error| sentence(&error))?;

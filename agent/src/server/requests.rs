@@ -187,12 +187,14 @@ impl Server {
                 let _one = self.copy_permit()?;
                 copying::import_disk(host, vm, &file.into()).map(|()| (Reply::Done, vec![]))
             }
-            Request::Standby(_) => Err(refused(ProblemKind::NotNow, "this agent has no standbys")),
+            // The node of another cluster must not read or write the disks of this one.
+            Request::Move { .. } | Request::Standby(_) if !host.freezer.accepts_renewals_from(node) => {
+                Err(refused(ProblemKind::NotNow, "this node has sent no plan yet"))
+            }
+            Request::Standby(request) => {
+                crate::standby::handle(host, request).map(|(reply, files)| (Reply::Standby(reply), files))
+            }
             Request::Move { id, request } => {
-                // The node of another cluster must not read or write the disks of this one.
-                if !host.freezer.accepts_renewals_from(node) {
-                    return Err(refused(ProblemKind::NotNow, "this node has sent no plan yet"));
-                }
                 moves::handle(host, id, request).map(|(reply, files)| (Reply::Move(reply), files))
             }
             Request::Doctor => {

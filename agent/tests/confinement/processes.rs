@@ -55,6 +55,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         source: vec![file(), file(), file()],
         image: file(),
         cpu: None,
+        standby: None,
         working_set: None,
         volumes: vec![file()],
         module_image: None,

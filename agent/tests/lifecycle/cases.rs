@@ -17,11 +17,18 @@ use nix::sys::stat::Mode;
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
     captures, changes, doubts, forks, kept, lost, moved_disks, moved_files, moved_live_disks, network,
-    obstacles, orphans, projects, removals, replies, reports, sharing, shutdown, spares, start_queue,
-    templates, volumes,
+    obstacles, orphans, projects, removals, replies, reports, sharing, shutdown, spares, standbys,
+    start_queue, templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
+    ("standby_periods_outlast_a_clean_stop_growth_and_a_reboot", standbys::periods),
+    ("standby_periods_end_with_anything_that_may_have_changed_a_disk", standbys::doubts),
+    ("standby_vmms_wake_armed_freeze_and_are_disarmed_by_the_plan", standbys::arming),
+    ("standby_copies_are_created_grown_and_deleted_and_no_vm_takes_one", standbys::copies),
+    ("standby_copies_become_disks_although_the_agent_is_killed", standbys::promotion),
+    ("standby_disks_that_have_diverged_are_kept_and_return_only_on_request", standbys::diverged),
+    ("standby_copies_and_disks_swap_their_roles_in_a_move", standbys::swap),
     (
         "moved_disks_and_snapshots_are_equal_keep_their_holes_and_start_on_the_target",
         moved_disks::whole_group,

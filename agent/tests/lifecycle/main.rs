@@ -45,6 +45,7 @@ mod sharing;
 mod shutdown;
 mod sleeping;
 mod spares;
+mod standbys;
 mod start_queue;
 mod templates;
 mod vmm;

@@ -144,7 +144,7 @@ impl Pair {
         Self { source: Side::new(), target: Side::new(), group: Group::default(), id, manifest }
     }
 
-    fn moves(&self) -> Vec<MovePlan> {
+    pub fn moves(&self) -> Vec<MovePlan> {
         let vms = self.group.vms.iter().map(|vm| vm.vm).collect();
         let volumes = self.group.volumes.iter().map(|volume| volume.id).collect();
         vec![MovePlan {

@@ -45,6 +45,7 @@ use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::rate::RateLimit;
 use blixard_vmm_api::snapshot::{DISK_PIECE, SnapshotMade};
+use blixard_vmm_api::standby::Tracking;
 use blixard_vmm_api::stats::{Sample, Samples, Value};
 use blixard_vmm_api::{ExitReason, VmConfig, spare};
 use nix::sys::resource::{Resource, setrlimit};
@@ -58,6 +59,8 @@ pub type SeenLimits = (Vec<RateLimit>, Option<RateLimit>, Option<RateLimit>);
 
 pub static PAUSED: AtomicBool = AtomicBool::new(false);
 pub static MEMORY: OnceLock<String> = OnceLock::new();
+/// A cut counts as confirmed as soon as the channel is opened.
+static STANDBY: Mutex<Option<Tracking>> = Mutex::new(None);
 /// Whether it was asked to resume.
 static TOLD: AtomicBool = AtomicBool::new(false);
 /// The disks that were written since the last request for their written pieces.
@@ -100,7 +103,7 @@ pub fn end(config: &VmConfig, reason: ExitReason) -> ! {
         events: vec![],
         unassigned: ["spoiled", "unfit", "choosy", "liar"].contains(&name(config)),
         out_of_memory: false,
-        standby: None,
+        standby: *STANDBY.lock().unwrap(),
         changes: if name(config) == WRITER { writer::last_changes(config) } else { BTreeMap::new() },
     };
     let number = config.descriptors[config.exit_record.as_ref().unwrap()];
@@ -177,6 +180,7 @@ pub fn run(number: RawFd) -> ! {
     let continues = config.incoming.is_some() || config.restore.as_ref().is_some_and(|it| it.same_vm);
     let is_paused = config.incoming.is_some() || config.restore.as_ref().is_some_and(|it| it.paused);
     PAUSED.store(is_paused, Ordering::SeqCst);
+    *STANDBY.lock().unwrap() = config.standby;
     match name.as_str() {
         "brittle" if continues => end(&config, ExitReason::BadConfig { detail: "another processor".into() }),
         "template" if config.memory_mib == RESETS_MIB => end(&config, ExitReason::Reset),
@@ -325,6 +329,24 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
         let reply = match request {
             Request::Migrate(request) => guest::migrate(&request, files),
             Request::Stats => guest::stats(),
+            Request::OpenStandby { period } => {
+                let new = Tracking { period, has_cut: false, armed: None };
+                STANDBY.lock().unwrap().get_or_insert(new).has_cut = true;
+                File::from(files.into_iter().next().unwrap()).write_all(b"vmm").unwrap();
+                Reply::Done
+            }
+            Request::Disarm { claim } => {
+                STANDBY
+                    .lock()
+                    .unwrap()
+                    .iter_mut()
+                    .for_each(|it| it.armed = it.armed.filter(|it| it.claim >= claim));
+                Reply::Done
+            }
+            Request::EndStandby => {
+                *STANDBY.lock().unwrap() = None;
+                Reply::Done
+            }
             Request::Cpu => Reply::Refused { reason: "the stand-in has no processor".into() },
             // A guest that stands still cannot shut down.
             Request::Stop if PAUSED.load(Ordering::SeqCst) => {
@@ -405,7 +427,6 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
                 }
                 Reply::Snapshot(SnapshotMade {
                     id: String::new(),
-                    parent: None,
                     memory_bytes: 4096,
                     state_bytes: 0,
                     pause_us: None,
@@ -466,6 +487,6 @@ fn status(config: &VmConfig) -> Status {
         migration: *guest::MIGRATION.lock().unwrap(),
         can_migrate: name(config) != "old",
         has_secrets: name(config) == "adopted",
-        standby: None,
+        standby: *STANDBY.lock().unwrap(),
     }
 }

@@ -3,6 +3,7 @@
 
 mod netd;
 mod requests;
+mod standby;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,6 +133,7 @@ impl SimAgent {
             moves: None,
             suspension_problem: None,
             missed_imports: 0,
+            standbys: standby::Standbys::default(),
         };
         world.settle();
         let shared = Arc::new(Shared {

@@ -240,7 +240,14 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             (_, MoveRequest::Prepare(_) | MoveRequest::Complete) => plain(Reply::Move(MoveReply::Done)),
             _ => refused(ProblemKind::Invalid, "this agent has no VMM"),
         },
-        Request::StopAll { .. } | Request::Admit(_) | Request::PutKey { .. } | Request::Standby(_) => {
+        Request::Standby(request) => {
+            let world = &mut *shared.world();
+            match world.standbys.answer(&world.plan, request) {
+                Ok((reply, files)) => (Reply::Standby(reply), files),
+                Err(error) => refused(ProblemKind::NotNow, &error.to_string()),
+            }
+        }
+        Request::StopAll { .. } | Request::Admit(_) | Request::PutKey { .. } => {
             refused(ProblemKind::Invalid, "this agent has no host")
         }
         Request::Doctor => plain(Reply::Findings(vec![Finding {

@@ -59,6 +59,7 @@ pub(super) struct World {
     pub(super) suspension_problem: Option<String>,
     /// See [`super::SimAgent::miss_imports`].
     pub(super) missed_imports: u32,
+    pub(super) standbys: super::standby::Standbys,
 }
 
 impl World {
@@ -100,7 +101,7 @@ impl World {
             cpu: None,
             arriving: Vec::new(),
             wanted_keys: Default::default(),
-            copies: Default::default(),
+            copies: super::standby::report(&self.plan),
         }
     }
 
@@ -123,22 +124,25 @@ impl World {
         }
     }
 
-    /// Keeps the disks of the VMs that the next plan removes, if it asks for that.
+    /// Keeps the disks of the VMs that the next plan removes, if it asks for that, or says that they
+    /// have diverged.
     pub(super) fn keep_disks(&mut self, next: &HostPlan) {
         for vm in &self.plan.vms {
-            let Some(keep) = next.keep.get(&vm.vm) else { continue };
+            let diverged = next.standby.diverged.contains(&vm.vm);
+            let keep = next.keep.get(&vm.vm).map(|keep| &keep.project);
+            let Some(project) = keep.or(diverged.then_some(&vm.project)) else { continue };
             self.kept.push(KeptDisk {
                 id: VmId::from_u128(vm.vm.to_u128() ^ (1 << 64)),
                 vm: vm.vm,
                 name: vm.name.clone(),
-                project: keep.project.clone(),
+                project: project.clone(),
                 epoch: vm.epoch,
                 size_bytes: vm.volume.size_bytes,
                 since_ms: next.generation.0,
                 went_back: false,
                 image: None,
-                vm_removed: true,
-                diverged: false,
+                vm_removed: !diverged,
+                diverged,
                 shared: false,
             });
         }
