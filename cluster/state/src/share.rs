@@ -47,6 +47,7 @@ impl State {
         self.volume_named(project, volume).is_some_and(|volume| volume.shared)
     }
 
+    /// Whether a VM with these attachments has shares or shared volumes.
     pub fn needs_virtiofsd(&self, project: &ProjectStr, attachments: &Attachments) -> bool {
         !attachments.shares.is_empty()
             || attachments.mounts.iter().any(|it| self.is_shared(project, &it.volume))
