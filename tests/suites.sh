@@ -15,7 +15,7 @@ paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 
 paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough uplinks"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" php-application disaster ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
+alone+=" php-application disaster standby-postgres ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
 alone+=" maintenance-lab maintenance-rig witness"
 
 # expand NAME...: prints the suites that these names stand for.
@@ -270,6 +270,11 @@ suite_disaster() {
     local tools=$logs/disaster
     cp target/seaweedfs/bin/weed "$(command -v restic)" "$tools"
     in_lab --hosts 3 --share "$tools:/opt/tools:ro" -- sh tests/disaster.sh /opt/work /opt/tools
+}
+
+suite_standby_postgres() {
+    build_images
+    in_lab --hosts 3 -- sh tests/standby-postgres.sh /opt/work "${ROUNDS:-20}"
 }
 
 maintenance_in() {

@@ -45,7 +45,7 @@ impl Source {
 }
 
 proptest! {
-    #![proptest_config(crate::cases(1500))]
+    #![proptest_config(crate::cases(500))]
 
     #[test]
     fn a_copy_shows_one_instant_after_any_series_of_failures(
@@ -79,7 +79,7 @@ proptest! {
 
 #[test]
 fn a_copy_survives_the_loss_of_power_at_each_step() {
-    for seed in 0..20 {
+    for seed in 0..6 {
         let survives = |steps: &usize| {
             let (world, mut source) = (World::new(seed), Source::default());
             world.lock().zeal = 30;

@@ -1,7 +1,7 @@
 //! The data of standby copies: cuts, failovers, and moves that use a copy.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
-use std::{fs, thread};
+use std::{env, fs, thread};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -120,6 +120,7 @@ fn check_diverged(c: &Cluster, host: u32, last: Entry) {
 fn a_vm_boots_from_one_instant_when_its_host_is_lost(c: &Cluster) {
     let (mut source, mut copy) = (3, run_db(c));
     let digests = c.good(DIGESTS);
+    c.good("blixard cluster limit-down --percent 100");
     for round in 0..3 {
         count(c, source);
         let (user, old, third) = (c.on(copy), files(c), 6 - source - copy);
@@ -284,8 +285,35 @@ fn a_move_that_fails_leaves_a_vm_with_a_new_copy(c: &Cluster) {
     assert_eq!(c.good(DIGESTS), digests);
 }
 
+/// The share of a processor that nodes and agents use together during six seconds, in percent.
+fn busy_percent(c: &Cluster) -> f64 {
+    let ticks = |(service, host)| {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", c.pid(service, host).unwrap())).unwrap();
+        stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<f64>().unwrap()).sum::<f64>()
+    };
+    let all = || (1..=3).flat_map(|host| [("node", host), ("agent", host)]).map(ticks).sum::<f64>();
+    let before = all();
+    thread::sleep(Duration::from_secs(6));
+    (all() - before) / 6.0
+}
+
+/// With `STANDBY_VMS`, this is a benchmark.
 fn idle_vms_cause_no_cuts_and_no_entries(c: &Cluster) {
-    (0..6).for_each(|number| c.run(format!("--name idle-{number} --standby 3s img serve")));
+    let vms: usize = env::var("STANDBY_VMS").map_or(6, |vms| vms.parse().unwrap());
+    let for_all = |command: &str| {
+        for first in (0..vms).step_by(25) {
+            let answer =
+                c.quietly(format!("seq {first} {} | xargs -P 4 -I% {command}", vms.min(first + 25) - 1));
+            assert!(answer.is_good, "{}", answer.all);
+        }
+    };
+    c.good(
+        "for n in 1 2 3; do blixard node set n$n \
+        --overcommit-cpu 1000000 --overcommit-memory 10000 --overcommit-disk 10000; done",
+    );
+    for_all("blixard run -d --wait ready --pull never -m 32M --disk 16M --name idle-% img serve");
+    let without = (0..3).map(|_| busy_percent(c)).fold(f64::MAX, f64::min);
+    for_all("blixard update idle-% --standby 3s");
     let are_current = || c.list("ps").iter().all(|vm| vm["standby"]["state"] == "current");
     until("all are current", are_current);
     let work = || {
@@ -297,6 +325,8 @@ fn idle_vms_cause_no_cuts_and_no_entries(c: &Cluster) {
         thread::sleep(Duration::from_secs(6));
         work() == before
     });
+    let with = (0..3).map(|_| busy_percent(c)).fold(f64::MAX, f64::min);
+    println!("[{vms} idle VMs: {without:.1} % of a processor without standbys, {with:.1} % with them]");
     let (host, before) = (c.host_of("idle-0"), cuts(c, c.host_of("idle-0")));
     c.good("blixard exec idle-0 put /word one + sync");
     until("the write is in a cut", || cuts(c, host) == before + 1);

@@ -38,6 +38,7 @@ mod secrets;
 mod sharing;
 mod sites;
 mod sizes;
+mod standbys;
 mod suspension;
 mod systemd;
 mod terminal;
@@ -94,6 +95,7 @@ const ALL: &[&[Scenario]] = &[
     sites::ALL,
     nat::ALL,
     sizes::ALL,
+    standbys::ALL,
     suspension::ALL,
     systemd::ALL,
     upgrade::ALL,
