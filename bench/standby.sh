@@ -2,7 +2,7 @@
 # What a standby copy costs PostgreSQL, how old the copy gets, and how long a failover takes. Needs the first of
 # three disposable hosts that form a cluster, such as those of the lab.
 #   standby.sh FOLDER-OF-IMAGES [PAIRS [SECONDS]]      `tests/images.sh build` makes the images
-# shellcheck source-path=SCRIPTDIR/..
+# shellcheck source-path=SCRIPTDIR/../tests
 set -eu
 tests=$(cd "$(dirname "$0")/../tests" && pwd)
 folder=$(mktemp -d) pairs=${2:-5} duration=${3:-30}

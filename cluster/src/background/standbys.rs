@@ -47,12 +47,12 @@ pub(super) fn context_of(api: &Api) -> Context {
 
 fn order_of(record: &Arc<StandbyRecord>, generation: u64, seen: Option<&Seen>) -> Order {
     let member = record.members.iter().find(|member| Some(member.id) == record.vm);
-    let phase = member.and_then(|member| {
-        let report = seen?.vm(member.id)?;
-        ((report.epoch.0, report.start.0) == (member.epoch, member.start)).then_some(report.phase)
+    let report = member.and_then(|member| {
+        seen?.vm(member.id).filter(|report| (report.epoch.0, report.start.0) == (member.epoch, member.start))
     });
+    let (phase, vmm) = (report.map(|report| report.phase), report.and_then(|report| report.vmm_pid));
     let has_plan = seen.is_some_and(|seen| seen.report.generation.0 >= generation);
-    Order { record: Arc::clone(record), has_plan, phase }
+    Order { record: Arc::clone(record), has_plan, phase, vmm }
 }
 
 fn is_same_copy(old: &StandbyRecord, new: &StandbyRecord) -> bool {

@@ -36,6 +36,8 @@ pub(crate) struct Order {
     pub has_plan: bool,
     /// The phase of the record's VM, once the agent reports its present start.
     pub phase: Option<Phase>,
+    /// The process of its VMM. Reports may skip the phases between two of them.
+    pub vmm: Option<i32>,
 }
 
 struct Source {
@@ -137,7 +139,8 @@ impl Source {
             // The standby may be the reason.
             (self.proposal, self.is_verified) = (None, false);
         }
-        let may_have_changed = (order.has_plan, order.phase) != (self.order.has_plan, self.order.phase);
+        let host = |order: &Order| (order.has_plan, order.phase, order.vmm);
+        let may_have_changed = host(&order) != host(&self.order);
         if (has_new_claim || may_have_changed) && self.channel().is_none() {
             self.close();
             (self.failure, self.pause) = (None, RETRY.0);
@@ -226,9 +229,12 @@ impl Source {
     /// Whether the agent has carried out the plan with the present claim. Until then, a VMM may begin that
     /// knows nothing of a `Current` on its way.
     fn is_settled(&self) -> bool {
-        let rests = matches!(self.order.phase, Some(Phase::Suspended | Phase::Stopped | Phase::Failed));
-        let runs = self.order.phase.is_some() && self.channel().is_some();
-        self.order.has_plan && (self.order.record.vm.is_none() || rests || runs)
+        let has_begun = match self.order.phase {
+            None => self.order.record.vm.is_none(),
+            Some(Phase::Pending | Phase::Preparing | Phase::Starting) => self.channel().is_some(),
+            Some(_) => true,
+        };
+        self.order.has_plan && has_begun
     }
 
     /// Does all that is due. Returns when something will be due again.
