@@ -24,7 +24,7 @@ pub(super) fn snapshot(data: &[u8]) {
     match which % 9 {
         0 => file(content),
         1 => twice(content, Machine::restore, Machine::save),
-        2 => twice(content, |from| Memory::restore(from, PAGES), Memory::save),
+        2 => twice(content, Memory::restore, Memory::save),
         3 => twice(content, |from| extents(from, PAGES), |found, to| save_extents(found, to)),
         4 => {
             if let Ok(state) = VcpuState::restore(from) {
@@ -75,7 +75,7 @@ fn file(content: &[u8]) {
 fn parse(bytes: &[u8]) -> bool {
     let Ok(mut state) = State::parse(bytes) else { return false };
     let _ = state.take("machine", Machine::restore);
-    let _ = state.take("memory", |from| Memory::restore(from, PAGES));
+    let _ = state.take("memory", Memory::restore);
     let _ = state.finish();
     true
 }

@@ -115,11 +115,6 @@ impl Pages {
         word.is_some_and(|word| word >> (page % 64) & 1 == 1)
     }
 
-    /// Removes all pages.
-    pub fn clear(&mut self) {
-        self.0.fill(0);
-    }
-
     /// Number of pages in the set.
     pub fn count(&self) -> u64 {
         self.0.iter().map(|word| u64::from(word.count_ones())).sum()
@@ -128,13 +123,6 @@ impl Pages {
     /// The set as extents, in ascending order and as long as possible.
     pub fn runs(&self) -> impl Iterator<Item = Extent> {
         Runs { words: &self.0, at: 0 }
-    }
-
-    /// The pages from `first` up to `end` as extents. Both must be multiples of 64 or the end of the set.
-    pub fn within(&self, first: u64, end: u64) -> impl Iterator<Item = Extent> {
-        let number = |page: u64| u32::try_from(page).unwrap_or(u32::MAX);
-        let (words, at) = (usize::try_from(end.div_ceil(64)).unwrap_or(usize::MAX), number(first));
-        Runs { words: self.0.get(..words).unwrap_or(&self.0), at }
     }
 
     /// The set as at most [`EXTENTS_MAX`] extents. If there are more, the nearest ones are merged together

@@ -70,7 +70,7 @@ impl Source {
         let differing = self.sender.sent_pages().map(|sent| sent.differing(&self.memory, content));
         let last = is_last.then(|| Last { digest, state: b"state".into() });
         self.sender.begin_round(differing.as_ref().unwrap_or(&self.log), last);
-        self.log.clear();
+        self.log.take(u32::MAX);
     }
 
     fn turn(&mut self) {
@@ -204,7 +204,7 @@ fn the_digest_finds_a_write_that_the_log_lacks() {
     source.write(3, 2, 1);
     source.round(false);
     source.write(4, 1, 2);
-    source.log.clear();
+    source.log.take(u32::MAX);
     source.round(true);
     let refused = receive(&source.stream, &memory_of(PAGES));
     assert!(matches!(refused, Err(ReceiveError::Stream(StreamError::Digest { .. }))), "{refused:?}");

@@ -10,7 +10,7 @@ use kvm_bindings::{KVM_CLOCK_REALTIME, kvm_clock_data};
 use kvm_ioctls::{Cap, Kvm};
 
 use crate::code;
-use crate::snapshot::{Snapshot, hundred, kill, next, restore, seal, sections};
+use crate::snapshot::{Snapshot, hundred, kill, restore, seal, sections};
 use crate::vm::{Vm, possible};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -93,4 +93,10 @@ fn a_restored_guest_is_told_that_it_was_stopped() {
     assert!(!was_stopped(&snapshot));
     let (later, _) = saved(restore(&snapshot, &[]));
     assert!(was_stopped(&later), "its watchdogs would report a lock-up");
+}
+
+#[test]
+fn the_restore_that_an_agent_of_the_last_release_describes_is_accepted() {
+    let text = r#"{"snapshot":{"state":"s","memory":"m"},"bases":[],"paging":"map","paused":true}"#;
+    assert!(serde_json::from_str::<blixard_vmm_api::snapshot::RestoreConfig>(text).unwrap().paused);
 }

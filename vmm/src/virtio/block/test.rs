@@ -5,6 +5,7 @@ mod backing;
 mod changes;
 mod in_flight;
 mod large_sectors;
+mod standby;
 
 use std::fs::File;
 use std::io::Write;

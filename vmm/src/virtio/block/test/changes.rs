@@ -18,7 +18,7 @@ use crate::virtio::small_files::SmallFiles;
 
 const SECTORS: u64 = SEGMENT_BYTES / 512;
 
-fn on_file(file: File, bytes: u64, engine: usize) -> Disk {
+pub(super) fn on_file(file: File, bytes: u64, engine: usize) -> Disk {
     file.set_len(bytes).unwrap();
     let device =
         Block::with_engine("disk-0", fd_of(&file), false, &RateLimit::default(), ENGINES[engine]).unwrap();
