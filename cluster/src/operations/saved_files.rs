@@ -87,8 +87,9 @@ impl Operation for endpoint::ReadSavedDisk {
         match find(cx).await?.source {
             Source::Backup { target, repository, disk } => {
                 let serve = async move |stream: UnixStream| {
+                    let worker = worker();
                     let served =
-                        worker().serve(&target, &repository, &disk.snapshot, &disk.name, stream.into());
+                        worker.serve(&target, &repository, &disk.snapshot, &disk.name, stream.into());
                     served.await.map_err(|error| error.message)
                 };
                 open(&cx.caller, serve).map(Reply::new)

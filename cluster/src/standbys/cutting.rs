@@ -189,7 +189,8 @@ struct Cutter<'a> {
 impl Cutter<'_> {
     fn cut(&mut self, sender: &mut Sender, period: u64) -> io::Result<Cut> {
         loop {
-            let made = sender.cut(self, self.job.least, period)?;
+            let least = self.job.least;
+            let made = sender.cut(self, least, period)?;
             if self.job.writer.channel().is_some() {
                 HOLD_TIME.took(&[], made.held);
             }
