@@ -320,7 +320,8 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         }),
         4 => (number(), "[ab]", "[pq]", "[xy]", prop::bool::weighted(0.3)).prop_map(
             |(n, name, project, volume, read_only)| {
-                let Command::CreateVm { id, spec, node, .. } = create(n, &name) else { panic!() };
+                let Command::CreateVm { id, mut spec, node, .. } = create(n, &name) else { panic!() };
+                spec.standby_ms = (n == 2).then_some(5000);
                 let mounts = vec![Mount { volume, path: "/data".into(), read_only, size_mib: None, ..Mount::default() }];
                 let attachments = Box::new(Attachments { mounts, ..Attachments::default() });
                 Command::CreateVm { id, project: project.into(), name, spec, node, waits: false, attachments }
@@ -392,7 +393,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
                     import: snapshot && original.is_none(),
                     kept: false,
                     grows: false,
-                    replace: false, shared: false, storage: None, standby_ms: None }))
+                    replace: false, shared: false, storage: None, standby_ms: (n == 11).then_some(5000) }))
             }
         ),
         1 => (number(), 900u64..1200).prop_map(|(n, size_mib)| {

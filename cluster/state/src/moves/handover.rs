@@ -123,7 +123,7 @@ impl State {
             // The target's plan has this claim before the handover, so it follows the clock of the beginning.
             let next = volume.claim.saturating_add(1).max(record.created_at_ms);
             let claim = volume.storage.as_ref().map_or(0, |_| next);
-            VolumeRecord { node: Some(record.to), claim, promoted_as: None, ..VolumeRecord::clone(volume) }
+            VolumeRecord { node: Some(record.to), claim, ..VolumeRecord::clone(volume) }
         })
     }
 

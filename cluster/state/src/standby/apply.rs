@@ -28,7 +28,7 @@ impl State {
             if let Some(why) = volume.why_no_standby() {
                 return Err(StandbyRefusal::Impossible(why).into());
             }
-            self.check_group(&self.group_of_volume(&volume), Usage::default(), 0)?;
+            self.check_group(&self.group_of_volume(&volume), Usage::default(), &[])?;
         }
         if bound != volume.standby {
             (volume.standby, volume.generation) = (bound, volume.generation.saturating_add(1));

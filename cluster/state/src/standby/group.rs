@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_agent_api::BlobRef;
+use blixard_agent_api::standby::OPENED_MAX;
 use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
 use blixard_api::{ProjectStr, VmId, VolumeId};
@@ -156,8 +157,11 @@ impl State {
         group.vms.iter().find_map(|vm| self.foreign_data(vm))
     }
 
-    /// One VMM makes the cut, so only one may write.
-    fn rivalry(group: &Group<'_>) -> Option<String> {
+    /// Why one VMM could not make the cuts of a group that gets so many new volumes.
+    fn overload(group: &Group<'_>, new: usize) -> Option<String> {
+        if group.disks().len().saturating_add(new) > OPENED_MAX {
+            return Some(format!("it would have more than {OPENED_MAX} disks and volumes"));
+        }
         let mut active = group.active();
         let (one, other) = active.next().zip(active.next())?;
         Some(format!("the VMs {:?} and {:?} would use its volumes at the same time", one.name, other.name))
@@ -177,20 +181,20 @@ impl State {
         } else {
             group.volumes.iter().any(is_held_by_removed).then_some("a removed VM still uses its volumes")
         };
-        self.misfit(group).or_else(|| Self::rivalry(group)).or_else(|| passing.map(str::to_owned))
+        self.misfit(group).or_else(|| Self::overload(group, 0)).or_else(|| passing.map(str::to_owned))
     }
 
     /// Checks that a group can have the copy that it wants. `more` is what the command adds to the project's
-    /// use, and `new_mib` the size of the volumes that it creates.
-    pub(super) fn check_group(&self, group: &Group<'_>, more: Usage, new_mib: u64) -> Result<(), Refusal> {
-        if let Some(why) = self.misfit(group).or_else(|| Self::rivalry(group)) {
+    /// use, and `new_mib` the sizes of the volumes that it creates.
+    pub(super) fn check_group(&self, group: &Group<'_>, more: Usage, new_mib: &[u64]) -> Result<(), Refusal> {
+        if let Some(why) = self.misfit(group).or_else(|| Self::overload(group, new_mib.len())) {
             return Err(StandbyRefusal::Impossible(why).into());
         }
         let lacking = group.disks().into_iter().map(|(id, size_mib)| {
             let known = self.standby_of(id).and_then(|it| it.disks.iter().find(|copied| copied.disk == id));
             size_mib.saturating_sub(known.map_or(0, |copied| copied.size_mib))
         });
-        match lacking.fold(new_mib, u64::saturating_add) {
+        match lacking.chain(new_mib.iter().copied()).fold(0, u64::saturating_add) {
             0 => Ok(()),
             mib => self.check_usage(group.project, more.plus(disk_usage(mib))),
         }
@@ -207,8 +211,9 @@ impl State {
         }
         let disks = vm.attachments.disks();
         let missing = disks.iter().filter(|mount| self.volume_named(&vm.project, &mount.volume).is_none());
-        let new_mib = missing.map(|it| it.size_mib.unwrap_or(vm.spec.disk_mib)).fold(0, u64::saturating_add);
-        self.check_group(&group, more.plus(disk_usage(new_mib)), new_mib)
+        let new_mib: Vec<u64> = missing.map(|it| it.size_mib.unwrap_or(vm.spec.disk_mib)).collect();
+        let more = new_mib.iter().fold(more, |sum, mib| sum.plus(disk_usage(*mib)));
+        self.check_group(&group, more, &new_mib)
     }
 
     /// Checks that a new volume can have the copy that it wants, or that of the volume which it replaces.

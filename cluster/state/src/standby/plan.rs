@@ -35,9 +35,8 @@ pub(crate) fn add(state: &State, node: NodeId, vms: &[&Arc<VmRecord>], plan: &mu
             }
         }
     }
-    let own = vms.iter().filter_map(|vm| Some((vm.id, vm.failover()?.copy?)));
-    let volumes = state.volumes_on(node).filter(|it| it.promoted_as == Some(it.id) && it.removed_since == 0);
-    plan.standby.promoted = own.chain(volumes.map(|it| (it.id.untyped(), it.id.untyped()))).collect();
+    // A promoted volume has the id of its copy.
+    plan.standby.promoted = vms.iter().filter_map(|vm| Some((vm.id, vm.failover()?.copy?))).collect();
     let diverged = state.kept_disks_on(node).filter(|kept| kept.awaits_divergence());
     plan.standby.diverged = diverged.map(|kept| kept.of).collect();
 }

@@ -86,8 +86,7 @@ impl State {
         }
         let former_ids = std::iter::once(old.id.untyped()).chain(old.former_ids.iter().copied());
         let former_ids = former_ids.take(FORMER_IDS_MAX).collect();
-        let (node, promoted_as) = (Some(node), Some(id));
-        self.put_volume(VolumeRecord { id, node, promoted_as, problem: None, former_ids, ..old.clone() });
+        self.put_volume(VolumeRecord { id, node: Some(node), problem: None, former_ids, ..old.clone() });
     }
 
     fn promoted(&self, mut vm: VmRecord, node: NodeId, failover: Failover) -> VmRecord {

@@ -121,7 +121,6 @@ impl State {
             former_ids: Vec::new(),
             expires_at_ms: 0,
             standby: new.standby_ms.map_or(old.as_ref().and_then(|old| old.standby), Bound::chosen),
-            promoted_as: None,
         };
         self.check_standby_of_new(&volume, old.as_deref())?;
         node.map_or(Ok(()), |node| self.check_node_for(&volume, node))?;
@@ -161,7 +160,6 @@ impl State {
             former_ids: Vec::new(),
             expires_at_ms: 0,
             standby: None,
-            promoted_as: None,
         }
     }
 

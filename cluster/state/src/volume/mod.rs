@@ -102,9 +102,6 @@ pub struct VolumeRecord {
     /// The bound of its standby copy. Without one, it still has the copy of a VM that mounts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<crate::standby::Bound>,
-    /// If this is its id, its node has made it of the standby copy with that id.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub promoted_as: Option<VolumeId>,
 }
 
 impl Record for VolumeRecord {

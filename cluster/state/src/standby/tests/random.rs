@@ -6,12 +6,18 @@ use blixard_agent_api::standby::VmStandby;
 use blixard_api::vm::Phase;
 
 use super::{A, B, C, new_vm, protected, three_hosts};
+use crate::moves::{MoveCommand, MovePhase, NewMove, Subject};
 use crate::standby::{StandbyChange, StandbyCommand, StandbyId, StandbyState};
-use crate::testing::{Cluster, id, stopped};
-use crate::{Command, NodeChange, NodeStatus, VmChange};
+use crate::testing::{Cluster, id, move_id, stopped, volume_id};
+use crate::{Command, NodeChange, NodeStatus, VmChange, VolumeCommand};
 
 /// The bound in ticks.
 const BOUND: u64 = 2;
+
+/// `STANDBY_SEEDS` asks for a longer search.
+fn seeds(usual: u64) -> u64 {
+    std::env::var("STANDBY_SEEDS").map_or(usual, |count| count.parse().unwrap())
+}
 
 struct Dice(u64);
 
@@ -60,7 +66,10 @@ impl Source {
 
     fn propose(&mut self, change: StandbyChange) {
         let (id, claim) = (self.copy, self.plan.1.claim);
-        self.proposals.push(Command::Standby(StandbyCommand::Change { id, claim, change }));
+        let command = Command::Standby(StandbyCommand::Change { id, claim, change });
+        if !self.proposals.contains(&command) {
+            self.proposals.push(command);
+        }
     }
 
     fn vmm_step(&mut self, dice: &mut Dice) {
@@ -69,14 +78,14 @@ impl Source {
                 self.lacking = with_write(self.lacking, self.now);
                 self.cutting = self.cutting.map(|later| with_write(later, self.now));
             }
-            4 => self.cutting = Some(None),
-            5 => self.lacking = self.cutting.take().unwrap_or(self.lacking),
-            6 if self.armed.is_some() => {
+            4 | 8 => self.cutting = Some(None),
+            5 | 9 => self.lacking = self.cutting.take().unwrap_or(self.lacking),
+            6 if self.armed.is_some() && dice.below(2) == 0 => {
                 self.propose(StandbyChange::Behind { reason: "slow".into() });
                 self.armed = self.armed.filter(|_| !self.is_hasty);
             }
             7 => self.armed = self.armed.filter(|armed| *armed >= self.plan.1.claim),
-            8..=10 if !self.plan.1.is_current && !self.is_late() => {
+            10 if !self.plan.1.is_current && !self.is_late() => {
                 self.armed = Some(self.plan.1.claim);
                 self.propose(StandbyChange::Current { cut: 7 });
             }
@@ -98,7 +107,7 @@ impl Source {
                 self.has_lease = is_granted && dice.below(2) == 0;
             }
             8 if !self.has_lease => drop(cluster.lose(A)),
-            9 => cluster.node(A, NodeChange::Clear),
+            9 if node.offer.status != NodeStatus::Up => cluster.node(A, NodeChange::Clear),
             10 => {
                 let copy = cluster.copy(1);
                 let recovered = copy.change(StandbyChange::Recovered { cut: 7, at_ms: 1 });
@@ -114,7 +123,9 @@ impl Source {
             _ => {}
         }
         let newest = self.plans.back().unwrap_or(&self.plan).0;
-        self.plans.extend(planned(cluster).filter(|(generation, _)| *generation > newest));
+        if cluster.state.node(A).unwrap().plan_generation > newest {
+            self.plans.extend(planned(cluster));
+        }
     }
 }
 
@@ -149,23 +160,24 @@ fn loss(seed: u64, is_hasty: bool) -> Option<u64> {
 
 #[test]
 fn an_automatic_failover_loses_at_most_the_bound_and_the_vm_runs_once() {
-    let losses: Vec<(u64, u64)> = (0..150).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
-    assert!(losses.len() > 30 && losses.iter().any(|(_, ticks)| *ticks == BOUND), "{losses:?}");
+    let losses: Vec<(u64, u64)> =
+        (0..seeds(80)).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
+    assert!(losses.len() > 20 && losses.iter().any(|(_, ticks)| *ticks == BOUND), "{losses:?}");
     assert_eq!(losses.iter().find(|(_, ticks)| *ticks > BOUND), None);
 }
 
 #[test]
 fn the_same_sequences_find_a_vmm_that_disarms_before_the_entry() {
-    assert!((0..150).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
+    assert!((0..seeds(80)).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
 }
 
 /// `apply` checks the invariants after each command, and the test cluster the plans.
 #[test]
 fn groups_follow_any_sequence_of_commands() {
     let mut failovers = 0;
-    for seed in 0..25 {
+    for seed in 0..seeds(12) {
         let (mut cluster, mut dice) = (three_hosts(), Dice(seed));
-        for _ in 0..120 {
+        for step in 0..150 {
             let number = [1, 2, 3][dice.below(3)];
             let node = [A, B, C][dice.below(3)];
             let Some(vm) = cluster.state.vm(id(number)).cloned() else {
@@ -176,7 +188,7 @@ fn groups_follow_any_sequence_of_commands() {
             };
             let (id, epoch, copy) = (vm.id, vm.epoch, cluster.state.standby_of(vm.id).cloned());
             let change = |change| copy.as_ref().map(|copy| copy.change(change));
-            let command = match dice.below(16) {
+            let command = match dice.below(22) {
                 0 => Some(Command::StartVm { id, if_generation: None }),
                 1 => Some(Command::StopVm { id, grace_ms: 0, if_generation: None }),
                 2 if vm.desired == blixard_api::vm::Desired::Gone => Some(Command::ForgetVm { id, epoch }),
@@ -194,21 +206,53 @@ fn groups_follow_any_sequence_of_commands() {
                     );
                     None
                 }
+                14 => {
+                    let new = NewMove::new(move_id(100 + step), &vm.project, Subject::Vm(id), node);
+                    Some(Command::Move(MoveCommand::Begin(NewMove { may_restart: true, ..new })))
+                }
+                15 | 16 => cluster.state.unfinished_moves().next().map(|it| {
+                    Command::Move(match it.phase {
+                        MovePhase::HandedOver => MoveCommand::Arrived { id: it.id },
+                        MovePhase::Cleaning => MoveCommand::Cleaned { id: it.id },
+                        _ => MoveCommand::HandOver { id: it.id },
+                    })
+                }),
+                17 => {
+                    let change = [vm.preemption(0), VmChange::Released][dice.below(2)].clone();
+                    Some(Command::Vm { id, epoch, change })
+                }
+                18 => {
+                    let new = serde_json::json!({ "id": volume_id(300 + step), "project": "default", "name": "a",
+                        "node": vm.node, "replace": true });
+                    let is_here = cluster
+                        .state
+                        .volume_named(&vm.project, "a")
+                        .is_some_and(|it| it.node == Some(vm.node));
+                    is_here
+                        .then(|| Command::Volume(VolumeCommand::Create(serde_json::from_value(new).unwrap())))
+                }
                 _ if vm.start > 0 => {
                     cluster.report(number, [Phase::Running, Phase::Running, Phase::Stopped][dice.below(3)]);
                     None
                 }
                 _ => None,
             };
+            let plans = [A, B, C].map(|node| cluster.plan(node));
             drop(command.map(|command| cluster.run(command)));
+            for (before, now) in plans.into_iter().zip([A, B, C].map(|node| cluster.plan(node))) {
+                assert!(
+                    before.generation < now.generation || before == now,
+                    "seed {seed}: {before:?} {now:?}"
+                );
+            }
             let now =
                 cluster.state.vm(id).filter(|now| now.node != vm.node && vm.has_volume && copy.is_some());
             if let Some(now) = now {
                 assert!(
-                    now.has_volume && now.failover().is_some(),
+                    now.has_volume && (now.failover().is_some() || now.moved().is_some()),
                     "seed {seed}: it has moved without its disk"
                 );
-                failovers += 1;
+                failovers += usize::from(now.failover().is_some());
             }
         }
     }

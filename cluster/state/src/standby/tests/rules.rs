@@ -54,8 +54,8 @@ fn a_current_copy_takes_over_with_name_and_addresses_and_the_lost_host_keeps_its
     assert_eq!((vm.node, &vm.nic, vm.start, vm.has_volume), (B, &before.nic, before.start + 1, true));
     assert_eq!((there.vms[0].run, there.vms[0].mounts[0].volume), (Run::Running, new.id));
     let copy_of = |disk| copy.disks.iter().find(|it| it.disk == disk).unwrap().copy;
-    let promoted = [(vm.id, copy_of(vm.id)), (new.id.untyped(), copy_of(volume.id.untyped()))];
-    assert_eq!(there.standby.promoted, promoted.into());
+    assert_eq!(there.standby.promoted, [(vm.id, copy_of(vm.id))].into());
+    assert_eq!(new.id.untyped(), copy_of(volume.id.untyped()));
     assert_eq!(new.former_ids, [volume.id.untyped()], "its backups stay its own");
     assert!(left.vms.is_empty() && left.volumes.is_empty() && left.removed.is_empty());
     assert_eq!(left.standby.diverged, [vm.id, volume.id.untyped()].into());
