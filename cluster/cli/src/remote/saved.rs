@@ -54,7 +54,7 @@ pub async fn while_shown(
         let progress = Progress::start(context.output, &format!("opening {name}"));
         client.create_vm(project, &request).await?;
         context.vm(&id).wait_ready(None, &progress).await?;
-        let disks = files.disks.iter().enumerate().map(|(number, disk)| carry(context, &id, number, disk));
+        let disks = files.disks.iter().enumerate().map(|(number, disk)| carry(context, &vm, number, disk));
         let shown = async {
             let (stream, step) = (exec::open(context, context.vm(&id)).await?, show(&files).to_args());
             let ignore = async |_: &[u8]| Ok(());
@@ -91,7 +91,20 @@ pub async fn while_shown(
     };
     // Otherwise it expires.
     client.call(endpoint::DeleteVm.at((project, &id)).flag("force", true).flag("volumes", true)).await.ok();
-    result
+    result.map_err(|error| renamed(error, &vm, name))
+}
+
+/// The temporary VM is gone when the user reads the error.
+fn renamed(mut error: CliError, vm: &str, name: &str) -> CliError {
+    let texts = match &mut error {
+        CliError::Vm { message, suggestion, .. } => vec![message, suggestion],
+        CliError::Local { what, .. } => vec![what],
+        _ => vec![],
+    };
+    for text in texts {
+        *text = text.replace(&format!("VM {vm:?}"), name).replace(&format!("{vm}:"), &format!("{name}:"));
+    }
+    error
 }
 
 /// Refuses a path that was not saved. The VM would show what the image has there.

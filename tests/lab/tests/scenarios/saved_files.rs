@@ -21,7 +21,7 @@ fn fill(host: Host, node: &str) -> String {
 
 fn assert_has_files(host: Host, name: &str, digest: &str) {
     host.sh(&format!("cd /root; blixard cp {name}:/rows/. rows && test $(cat rows/1) = one")).good();
-    assert_eq!(host.sh("md5sum </root/rows/2").good().trim(), digest);
+    assert_eq!(host.sh("md5sum </root/rows/2").good(), digest);
 }
 
 fn single_files_come_back_from_a_snapshot_on_another_host(cluster: &Cluster) {
@@ -44,7 +44,7 @@ fn single_files_come_back_from_a_snapshot_on_another_host(cluster: &Cluster) {
     assert!(["/bin/ls", "/etc/mine", "/cache/c", "/srv/data/large"].into_iter().all(has), "{names}");
     assert!(!has("/bin/vi"));
     first.blixard(&["cp", "web@before:/srv/data/rows", "web:/srv/data"]).good();
-    assert_eq!(first.exec("web", &["cat", "/rows/1"]), "one");
+    assert_eq!(first.exec("web", &["cat", "/rows/1"]), "one\n");
     assert_eq!(cluster.life("web"), life);
 
     first.blixard(&["cp", "/etc/passwd", "web@before:/"]).refused(2, &["can only be read"]);
@@ -61,6 +61,8 @@ fn single_files_come_back_from_the_backup_of_a_removed_vm(host: Host) {
     host.sh("blixard rm -f -v --wait web && blixard volume rm data").good();
     assert_has_files(host, "web@backup", &digest);
     assert_eq!(host.blixard(&["file", "cat", &format!("data@{}:/rows/1", id.trim())]).good(), "one\n");
+
+    host.blixard(&["cp", "data@backup:/none", "/root"]).refused(3, &["in data@backup: "]);
 
     // The largest pack has the random bytes.
     let pack = "$(ls -S /srv/backups/projects/default/data/*/* | head -1)";
