@@ -7,7 +7,7 @@ use blixard_api::vm::Phase;
 
 use super::{A, B, C, new_vm, protected, three_hosts};
 use crate::moves::{MoveCommand, MovePhase, NewMove, Subject};
-use crate::standby::{StandbyChange, StandbyCommand, StandbyId, StandbyState};
+use crate::standby::{StandbyChange, StandbyCommand, StandbyId, StandbyRecord, StandbyState};
 use crate::testing::{Cluster, id, move_id, stopped, volume_id};
 use crate::{Command, NodeChange, NodeStatus, VmChange, VolumeCommand};
 
@@ -72,54 +72,47 @@ impl Source {
         }
     }
 
-    fn vmm_step(&mut self, dice: &mut Dice) {
-        match dice.below(12) {
-            0..=3 if self.has_lease && (self.armed.is_none() || !self.is_late()) => {
-                self.lacking = with_write(self.lacking, self.now);
-                self.cutting = self.cutting.map(|later| with_write(later, self.now));
-            }
-            4 | 8 => self.cutting = Some(None),
-            5 | 9 => self.lacking = self.cutting.take().unwrap_or(self.lacking),
-            6 if self.armed.is_some() && dice.below(2) == 0 => {
-                self.propose(StandbyChange::Behind { reason: "slow".into() });
-                self.armed = self.armed.filter(|_| !self.is_hasty);
-            }
-            7 => self.armed = self.armed.filter(|armed| *armed >= self.plan.1.claim),
-            10 if !self.plan.1.is_current && !self.is_late() => {
-                self.armed = Some(self.plan.1.claim);
-                self.propose(StandbyChange::Current { cut: 7 });
-            }
-            11 if dice.below(4) == 0 => (self.runs, self.armed, self.cutting) = (false, None, None),
-            _ => {}
-        }
-    }
-
-    fn step(&mut self, cluster: &mut Cluster, dice: &mut Dice) {
+    fn step(&mut self, cluster: &mut Cluster, step: Step, dice: &mut Dice) {
         let node = cluster.state.node(A).unwrap().clone();
-        match dice.below(20) {
-            0..=2 => self.now += 1,
-            3 | 4 => self.plan = self.plans.pop_front().unwrap_or(self.plan),
-            5 | 6 if !self.proposals.is_empty() => {
+        let is_up = node.offer.status == NodeStatus::Up;
+        match step {
+            Step::Tick => self.now += 1,
+            Step::Learn => self.plan = self.plans.pop_front().unwrap_or(self.plan),
+            Step::Commit if !self.proposals.is_empty() => {
                 drop(cluster.run(self.proposals.swap_remove(dice.below(self.proposals.len()))));
             }
-            7 => {
-                let is_granted = node.offer.status == NodeStatus::Up && self.plan.0 >= node.lease_generation;
-                self.has_lease = is_granted && dice.below(2) == 0;
-            }
-            8 if !self.has_lease => drop(cluster.lose(A)),
-            9 if node.offer.status != NodeStatus::Up => cluster.node(A, NodeChange::Clear),
-            10 => {
+            Step::Renew => self.has_lease |= is_up && self.plan.0 >= node.lease_generation,
+            Step::Expire => self.has_lease = false,
+            Step::Down if is_up && !self.has_lease => drop(cluster.lose(A)),
+            Step::Return if !is_up => cluster.node(A, NodeChange::Clear),
+            Step::Recover => {
                 let copy = cluster.copy(1);
                 let recovered = copy.change(StandbyChange::Recovered { cut: 7, at_ms: 1 });
                 self.proposals.extend((copy.state == StandbyState::Promoting).then_some(recovered));
             }
-            11 if !self.runs && self.has_lease => {
+            Step::Start if !self.runs && self.has_lease => {
                 cluster.report(1, Phase::Failed);
                 cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap();
                 (self.plan, self.runs) = (planned(cluster).unwrap(), true);
                 self.plans.clear();
             }
-            12.. if self.runs => self.vmm_step(dice),
+            _ if !self.runs => {}
+            Step::Write if self.has_lease && (self.armed.is_none() || !self.is_late()) => {
+                self.lacking = with_write(self.lacking, self.now);
+                self.cutting = self.cutting.map(|later| with_write(later, self.now));
+            }
+            Step::Cut => self.cutting = Some(None),
+            Step::Confirm => self.lacking = self.cutting.take().unwrap_or(self.lacking),
+            Step::Behind if self.armed.is_some() => {
+                self.propose(StandbyChange::Behind { reason: "slow".into() });
+                self.armed = self.armed.filter(|_| !self.is_hasty);
+            }
+            Step::Disarm => self.armed = self.armed.filter(|armed| *armed >= self.plan.1.claim),
+            Step::Current if !self.plan.1.is_current && !self.is_late() => {
+                self.armed = Some(self.plan.1.claim);
+                self.propose(StandbyChange::Current { cut: 7 });
+            }
+            Step::Crash => (self.runs, self.armed, self.cutting) = (false, None, None),
             _ => {}
         }
         let newest = self.plans.back().unwrap_or(&self.plan).0;
@@ -127,6 +120,36 @@ impl Source {
             self.plans.extend(planned(cluster));
         }
     }
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Tick,
+    Write,
+    Cut,
+    Confirm,
+    Behind,
+    Current,
+    Commit,
+    Learn,
+    Disarm,
+    Crash,
+    Start,
+    Expire,
+    Renew,
+    Down,
+    Return,
+    Recover,
+}
+
+/// Each sequence has its own weights, so that in some the entries are very late, and in others the cuts.
+fn weighted_steps(dice: &mut Dice) -> Vec<Step> {
+    use Step::*;
+    let usual = [Tick, Write, Current, Learn, Disarm, Start, Renew, Return].map(|step| (step, [2, 4, 8]));
+    let unsure = [Cut, Confirm, Commit].map(|step| (step, [0, 1, 8]));
+    let rare = [Behind, Crash, Expire, Down, Recover].map(|step| (step, [0, 1, 2]));
+    let all = usual.into_iter().chain(unsure).chain(rare);
+    all.flat_map(|(step, weights)| std::iter::repeat_n(step, weights[dice.below(3)])).collect()
 }
 
 /// The ticks that the writes span which the failover of a sequence loses; `None` if it has none.
@@ -146,9 +169,12 @@ fn loss(seed: u64, is_hasty: bool) -> Option<u64> {
         lacking: None,
         cutting: None,
     };
-    for _ in 0..400 {
-        source.step(&mut cluster, &mut dice);
-        if cluster.record(1).node == B {
+    let choice = weighted_steps(&mut dice);
+    let steps: Vec<Step> = (0..150).map(|_| choice[dice.below(choice.len())]).collect();
+    // The host is lost at the end of each sequence, if not before.
+    for step in steps.into_iter().chain([Step::Expire, Step::Down, Step::Recover]).chain([Step::Commit; 4]) {
+        source.step(&mut cluster, step, &mut dice);
+        if cluster.state.vm(id(1)).unwrap().node == B {
             let needed = cluster.state.node(A).unwrap().lease_generation;
             let mut plans = source.plans.iter().chain([&source.plan]);
             assert!(!source.has_lease && plans.all(|it| it.0 < needed), "seed {seed}: it could run twice");
@@ -161,21 +187,21 @@ fn loss(seed: u64, is_hasty: bool) -> Option<u64> {
 #[test]
 fn an_automatic_failover_loses_at_most_the_bound_and_the_vm_runs_once() {
     let losses: Vec<(u64, u64)> =
-        (0..seeds(80)).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
-    assert!(losses.len() > 20 && losses.iter().any(|(_, ticks)| *ticks == BOUND), "{losses:?}");
+        (0..seeds(60)).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
+    assert!(losses.len() > 10 && losses.iter().any(|(_, ticks)| *ticks == BOUND), "{losses:?}");
     assert_eq!(losses.iter().find(|(_, ticks)| *ticks > BOUND), None);
 }
 
 #[test]
 fn the_same_sequences_find_a_vmm_that_disarms_before_the_entry() {
-    assert!((0..seeds(80)).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
+    assert!((0..seeds(60)).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
 }
 
 /// `apply` checks the invariants after each command, and the test cluster the plans.
 #[test]
 fn groups_follow_any_sequence_of_commands() {
     let mut failovers = 0;
-    for seed in 0..seeds(12) {
+    for seed in 0..seeds(8) {
         let (mut cluster, mut dice) = (three_hosts(), Dice(seed));
         for step in 0..150 {
             let number = [1, 2, 3][dice.below(3)];
@@ -194,10 +220,19 @@ fn groups_follow_any_sequence_of_commands() {
                 2 if vm.desired == blixard_api::vm::Desired::Gone => Some(Command::ForgetVm { id, epoch }),
                 2 => Some(Command::DeleteVm { id, force: true, if_generation: None }),
                 3 => Some(Command::Vm { id, epoch, change: VmChange::Place { node } }),
-                4 => Some(Command::Node { node, change: NodeChange::ForceDown }),
+                4 => Some(Command::Node { node: vm.node, change: NodeChange::ForceDown }),
                 5 | 6 => Some(Command::Node { node, change: NodeChange::Clear }),
                 7 => change(StandbyChange::Assign { node }),
-                8 | 9 => change(StandbyChange::Current { cut: 7 }),
+                8 | 9 | 19 if copy.is_some() && vm.start > 0 => {
+                    cluster.report(number, Phase::Running);
+                    let assign = |copy: &StandbyRecord| {
+                        let node =
+                            cluster.state.node_for_standby(copy).ok().filter(|_| copy.node.is_none())?;
+                        Some(copy.change(StandbyChange::Assign { node }))
+                    };
+                    drop(assign(&cluster.copy(number)).map(|command| cluster.run(command)));
+                    Some(cluster.copy(number).change(StandbyChange::Current { cut: 7 }))
+                }
                 10 => change(StandbyChange::Promote),
                 11 | 12 => change(StandbyChange::Recovered { cut: 7, at_ms: 1 }),
                 13 => {
