@@ -2,7 +2,6 @@
 //!
 //! Sockets never block. A client that does not read its replies is disconnected, and the VM does not notice.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -21,6 +20,7 @@ const LISTENER: u64 = 0;
 const IN: u32 = libc::EPOLLIN.cast_unsigned();
 
 struct Client {
+    token: u64,
     socket: OwnedFd,
     subscribed: bool,
 }
@@ -28,7 +28,7 @@ struct Client {
 /// The control socket and its clients.
 pub struct Control {
     listener: OwnedFd,
-    clients: BTreeMap<u64, Client>,
+    clients: Vec<Client>,
     next: u64,
     buffer: Vec<u8>,
 }
@@ -51,7 +51,7 @@ impl Control {
     pub fn new(listener: OwnedFd, poll: &mut Poll) -> io::Result<Self> {
         set_nonblocking(&listener)?;
         poll.add(Owner::Control, listener.as_raw_fd(), IN, LISTENER)?;
-        Ok(Self { listener, clients: BTreeMap::new(), next: LISTENER + 1, buffer: vec![] })
+        Ok(Self { listener, clients: vec![], next: LISTENER + 1, buffer: vec![] })
     }
 
     /// Handles a ready descriptor: the listener or the client that `token` names.
@@ -60,7 +60,7 @@ impl Control {
             return self.accept(poll);
         }
         for _ in 0..REQUESTS_PER_TURN {
-            let Some(client) = self.clients.get(&token) else { return };
+            let Some(client) = self.clients.iter().find(|it| it.token == token) else { return };
             self.buffer.resize(MESSAGE_BYTES_MAX, 0);
             let received = match fd_passing::receive(&client.socket, &mut self.buffer) {
                 Ok(Some(received)) if received.length > 0 => received,
@@ -75,7 +75,9 @@ impl Control {
                 Some(Err(error)) => refused(format!("not a valid request: {error}")),
                 None => refused(format!("longer than {MESSAGE_BYTES_MAX} bytes")),
             };
-            if let (Some(Ok(Request::Subscribe)), Some(client)) = (&request, self.clients.get_mut(&token)) {
+            if let (Some(Ok(Request::Subscribe)), Some(client)) =
+                (&request, self.clients.iter_mut().find(|it| it.token == token))
+            {
                 client.subscribed = true;
             }
             self.send(token, &FromVmm::Reply(reply), poll);
@@ -90,7 +92,7 @@ impl Control {
     /// Sends a message to all subscribers.
     pub fn broadcast(&mut self, message: &FromVmm, poll: &mut Poll) {
         let subscribers: Vec<u64> =
-            self.clients.iter().filter(|(_, c)| c.subscribed).map(|(n, _)| *n).collect();
+            self.clients.iter().filter(|it| it.subscribed).map(|it| it.token).collect();
         for token in subscribers {
             self.send(token, message, poll);
         }
@@ -104,18 +106,18 @@ impl Control {
         let token = self.next;
         if poll.add(Owner::Control, socket.as_raw_fd(), IN, token).is_ok() {
             self.next += 1;
-            self.clients.insert(token, Client { socket, subscribed: false });
+            self.clients.push(Client { token, socket, subscribed: false });
         }
     }
 
     fn drop_client(&mut self, token: u64, poll: &mut Poll) {
-        if let Some(client) = self.clients.remove(&token) {
+        for client in self.clients.extract_if(.., |it| it.token == token) {
             poll.remove(client.socket.as_raw_fd());
         }
     }
 
     fn send(&mut self, token: u64, message: &FromVmm, poll: &mut Poll) {
-        let Some(client) = self.clients.get(&token) else { return };
+        let Some(client) = self.clients.iter().find(|it| it.token == token) else { return };
         let sent = serde_json::to_vec(message)
             .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &[]).is_ok());
         if !sent {

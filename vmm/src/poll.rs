@@ -1,7 +1,6 @@
 //! The I/O thread's epoll set. Each event carries the owner that registered the descriptor, and a token that
 //! the owner chose.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
@@ -34,7 +33,8 @@ pub type Ready = (RawFd, u32);
 /// The epoll set.
 pub struct Poll {
     epoll: OwnedFd,
-    watched: BTreeMap<RawFd, (Owner, u64)>,
+    /// By the number of the descriptor. The kernel uses the lowest numbers that are free.
+    watched: Vec<Option<(Owner, u64)>>,
     events: Vec<libc::epoll_event>,
 }
 
@@ -55,7 +55,7 @@ impl Poll {
         // SAFETY: the descriptor was just created and nothing else owns it.
         let epoll = unsafe { OwnedFd::from_raw_fd(fd) };
         let events = vec![libc::epoll_event { events: 0, u64: 0 }; Self::EVENTS];
-        Ok(Self { epoll, watched: BTreeMap::new(), events })
+        Ok(Self { epoll, watched: vec![], events })
     }
 
     fn control(&self, operation: i32, fd: RawFd, events: u32) -> io::Result<()> {
@@ -68,13 +68,20 @@ impl Poll {
         }
     }
 
+    /// Notes the owner of a descriptor that the kernel has accepted.
+    fn note(&mut self, fd: RawFd, owner: (Owner, u64)) {
+        let index = fd.cast_unsigned() as usize;
+        self.watched.resize(self.watched.len().max(index + 1), None);
+        self.watched.get_mut(index).into_iter().for_each(|place| *place = Some(owner));
+    }
+
     /// Watches `fd` for `owner`, which identifies it by `token`.
     ///
     /// # Errors
     /// The system call fails, for example with `EPERM` for a regular file.
     pub fn add(&mut self, owner: Owner, fd: RawFd, events: u32, token: u64) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_ADD, fd, events)?;
-        self.watched.insert(fd, (owner, token));
+        self.note(fd, (owner, token));
         Ok(())
     }
 
@@ -84,13 +91,13 @@ impl Poll {
     /// The system call fails.
     pub fn modify(&mut self, owner: Owner, fd: RawFd, events: u32, token: u64) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, fd, events)?;
-        self.watched.insert(fd, (owner, token));
+        self.note(fd, (owner, token));
         Ok(())
     }
 
     /// Stops watching `fd`, if it is watched.
     pub fn remove(&mut self, fd: RawFd) {
-        if self.watched.remove(&fd).is_some() {
+        if self.watched.get_mut(fd.cast_unsigned() as usize).and_then(Option::take).is_some() {
             // The descriptor is ours and open, so this can only fail when it was not in the set.
             let _ = self.control(libc::EPOLL_CTL_DEL, fd, 0);
         }
@@ -122,7 +129,7 @@ impl Poll {
     /// The owner of `fd` and its token. To be looked up right before an event is handled: an earlier event of
     /// the same turn may have ended the watch.
     pub fn owner(&self, fd: RawFd) -> Option<(Owner, u64)> {
-        self.watched.get(&fd).copied()
+        *self.watched.get(fd.cast_unsigned() as usize)?
     }
 }
 

@@ -96,7 +96,7 @@ pub struct CopyReport {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum StandbyRequest {
     /// Source: open the disks of a group for reading. Returns [`StandbyReply::Running`] if a VMM writes to
-    /// any of them; they must then include all that it writes to. Otherwise returns [`StandbyReply::Resting`].
+    /// any of them; they must then include all that it writes to. Else returns [`StandbyReply::Resting`].
     Source {
         /// VMs and named volumes, at most [`OPENED_MAX`].
         disks: Vec<VmId>,

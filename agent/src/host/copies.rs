@@ -1,5 +1,5 @@
-//! The list of this host's copies of other hosts' disks, and the steps that follow from it. `standby/` carries
-//! them out.
+//! The list of this host's copies of other hosts' disks, and the steps that follow from it. `standby/`
+//! carries them out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

@@ -4,7 +4,7 @@
 //! ```text
 //!   Anonymous  its resident pages, and what is mapped over it
 //!   Own        a memfd, mapped shared: its data is the memory
-//!   Base       the file of a snapshot, mapped private: its data, and on top the pages that were written since
+//!   Base       the file of a snapshot, mapped private: its data, and on top the pages written since
 //! ```
 //!
 //! A VM boots with anonymous memory: the kernel gives it huge pages, of which a guest needs far fewer to boot

@@ -154,8 +154,8 @@ impl Standby {
         self.send(reply, poll);
     }
 
-    /// Gives the client time for a last cut, so that the next VMM can continue the period. No device is served
-    /// any more.
+    /// Gives the client time for a last cut, so that the next VMM can continue the period. No device is
+    /// served any more.
     pub(super) fn finish(&mut self, slots: &mut [Slot], poll: &mut Poll) {
         if self.tracker.is_none() {
             return;

@@ -31,8 +31,8 @@ pub(super) struct Active {
     memory: Arc<GuestMemory>,
     pub queue: Queue,
     pub interrupt: Arc<dyn Interrupt>,
-    /// The newest request, held back by the rate limit, by the standby, or because the backing has no room for
-    /// its zeroes. In the last case it has been admitted and counted, and has a start time.
+    /// The newest request, held back by the rate limit, by the standby, or because the backing has no room
+    /// for its zeroes. In the last case it has been admitted and counted, and has a start time.
     held: Option<(Chain, Option<Paid>)>,
     /// The backing has no room, so no request is started.
     pub full: bool,
