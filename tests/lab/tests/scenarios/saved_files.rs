@@ -51,7 +51,7 @@ fn single_files_come_back_from_a_snapshot_on_another_host(cluster: &Cluster) {
     first.blixard(&["cp", "web@never:/etc", "/root"]).refused(3, &["no snapshot or backup"]);
     first.blixard(&["snapshot", "--disk-only", "web", "bare"]).good();
     first.blixard(&["cp", "web@bare:/srv/data/rows", "/root"]).refused(3, &["lacks the mount /srv/data"]);
-    first.until("test \"$(blixard -q ps -a)\" = web");
+    first.until("! blixard ps -a | grep blixard-reader");
 }
 
 fn single_files_come_back_from_the_backup_of_a_removed_vm(host: Host) {
@@ -64,9 +64,13 @@ fn single_files_come_back_from_the_backup_of_a_removed_vm(host: Host) {
 
     host.blixard(&["cp", "data@backup:/none", "/root"]).refused(3, &["in data@backup: "]);
 
-    // The largest pack has the random bytes.
-    let pack = "$(ls -S /srv/backups/projects/default/data/*/* | head -1)";
-    host.sh(&format!("dd if=/dev/zero of={pack} bs=1M seek=1 count=4 conv=notrunc")).good();
+    // The random bytes are in blobs of 1 MiB, so this damages most of them.
+    let damage = "for pack in $(find /srv/backups/projects/default/data -type f -size +2M); do
+        for at in $(seq 1000000 1000000 $(stat -c %s $pack)); do
+            echo rot | dd of=$pack bs=1 seek=$at conv=notrunc status=none
+        done
+    done";
+    host.sh(damage).good();
     host.blixard(&["cp", "data@backup:/rows/2", "/root/damaged"]).refused(1, &["are lost"]);
     host.until("test ! -e /root/damaged && test -z \"$(blixard -q ps -a)\" && ! pgrep -x blixard-backup");
 }
