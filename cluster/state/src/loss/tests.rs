@@ -24,11 +24,15 @@ pub(crate) fn fill(state: &mut State) {
 /// Node 1 has the VM `a` with the volume `data` and a backup, `bare`, and the stopped disposable `idle`.
 fn cluster() -> (Cluster, VmId) {
     let mut cluster = Cluster::with_nodes(16, 3);
-    let mut idle = create(3, "idle");
-    let Command::CreateVm { spec, .. } = &mut idle else { panic!() };
-    spec.placement.on_node_loss = OnNodeLoss::Restart;
+    let declared = |mut command: Command, on_node_loss| {
+        let Command::CreateVm { spec, .. } = &mut command else { panic!() };
+        spec.placement.on_node_loss = on_node_loss;
+        command
+    };
+    let bare = declared(create(2, "bare"), OnNodeLoss::Wait);
+    let idle = declared(create(3, "idle"), OnNodeLoss::Restart);
     let stop = Command::StopVm { id: id(3), grace_ms: 0, if_generation: None };
-    for command in [tell(NodeId(2)), create_with_volume(1, "a"), create(2, "bare"), idle, stop] {
+    for command in [tell(NodeId(2)), create_with_volume(1, "a"), bare, idle, stop] {
         cluster.run(command).unwrap();
     }
     let data = cluster.state.volume_named("default".into(), "data").unwrap().id;

@@ -93,7 +93,7 @@ fn each_kind_of_webhook_gets_a_test_message_and_its_url_stays_secret(c: &Cluster
     c.good(format!("echo '{}' | blixard notify add plain -", webhook.url("json?token=hidden")));
     c.good(format!("blixard notify add chat --kind slack {}", webhook.url("slack/hidden")));
     c.good(format!("blixard notify add phone --kind ntfy {with_login}"));
-    c.good("blixard cluster rotate-secret-key; blixard notify test plain chat phone");
+    c.good("blixard secret rotate-key; blixard notify test plain chat phone");
 
     assert_eq!(webhook.notices("test")[0]["subject"], "notifier:plain");
     assert!(webhook.at("json?token=hidden ")[0].head.contains("content-type: application/json"));
@@ -111,7 +111,7 @@ fn each_kind_of_webhook_gets_a_test_message_and_its_url_stays_secret(c: &Cluster
     assert!(!c.get("/v1/projects").to_string().contains("notifiers"));
     c.member("shop", "admin").fails("blixard notify ls", "notifier:list");
     c.good("blixard notify rm plain chat phone");
-    c.fails("blixard cluster rotate-secret-key", "there are no secrets");
+    c.fails("blixard secret rotate-key", "there are no secrets");
 }
 
 /// aiosmtpd with STARTTLS on port 2587, with TLS on 2465, and without either on 2525.
