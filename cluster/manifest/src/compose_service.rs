@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application_spec::ServiceSpec;
+use blixard_api::placement::{Condition, Constraint};
 use blixard_api::platform::amd64_level;
 use blixard_api::sizes::Unstated;
 use blixard_api::vm::{Stdio, VmSpec};
@@ -128,6 +129,10 @@ impl Reader<'_> {
             let refusal = draft.service.refusals.first().cloned();
             let (line, text) = refusal.unwrap_or_else(|| (line, format!("{place} has no image")));
             return Err(problem(line, text));
+        }
+        let is_pin = |it: &Constraint| it.key == "node" && matches!(it.is, Condition::Equal(_));
+        if spec.standby_ms.is_some_and(|ms| ms > 0) && spec.placement.constraints.iter().any(is_pin) {
+            return Err(problem(line, format!("{place} is bound to one node, so it cannot have a standby")));
         }
         spec.process = process::read(node)?;
         // The input of the console is always open.

@@ -64,6 +64,7 @@ impl RequestLine {
             method: request.method().clone(),
             is_routine: is_names
                 || route.starts_with("/health")
+                || route == crate::operations::standbys::AGES_PATH
                 || ["/v1/health", "/v1/progress/{id}", "/metrics"].contains(&route),
         })
     }

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_api::labels::APP_LABEL;
 use blixard_api::standby::{SetStandby, StandbyState, StandbyView, check_bound};
 use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_api::volume::NamedVolume;
 use blixard_api::{ProjectStr, StandbyId, VmId, endpoint};
 use blixard_policy::Action;
+use blixard_workflow::plan::links::is_pin;
 use http::StatusCode;
 use serde_json::Value;
 
@@ -59,9 +61,16 @@ pub(super) fn fill_vm(state: &State, project: &ProjectStr, vm: &mut CreateVm) {
         && !state.needs_virtiofsd(project, attachments)
         && !attachments.mounts.iter().any(is_foreign);
     let is_temporary = spec.auto_remove.is_some() || spec.expiry.is_some();
-    if is_local && !is_temporary && state.check_second_node(spec).is_ok() {
+    if is_local && !is_temporary && check_second_node_of_new(state, spec).is_ok() {
         spec.standby_ms = Some(usual);
     }
+}
+
+/// A rollout binds a new VM to a node only until that exists.
+fn check_second_node_of_new(state: &State, spec: &VmSpec) -> Result<(), StandbyRefusal> {
+    let mut constraints = spec.placement.constraints.clone();
+    constraints.retain(|it| !(spec.labels.contains_key(APP_LABEL) && is_pin(it)));
+    state.check_second_node(&constraints)
 }
 
 fn default_ms(state: &State, project: &ProjectStr) -> Option<u64> {
@@ -158,7 +167,11 @@ impl Api {
         } else if before.is_some_and(|before| before.placement.constraints == spec.placement.constraints) {
             return Ok(());
         }
-        Ok(self.consensus.replica().state().check_second_node(spec)?)
+        let state = self.consensus.replica().state();
+        match before {
+            Some(_) => Ok(state.check_second_node(&spec.placement.constraints)?),
+            None => Ok(check_second_node_of_new(&state, spec)?),
+        }
     }
 }
 

@@ -4,8 +4,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use blixard_api::VolumeId;
-use blixard_api::placement::{Placement, Scope};
-use blixard_api::vm::VmSpec;
+use blixard_api::placement::{Constraint, Placement, Scope};
 
 use super::{StandbyRecord, StandbyRefusal, StandbyState};
 use crate::scheduler::{self, Data, Explanation, Member, Reason, Request, Size, View};
@@ -134,12 +133,11 @@ impl State {
             && (is_absent || is_full || node.offer.drain_grace_ms.is_some() || is_forbidden())
     }
 
-    /// Checks that the placement of a VM leaves a second node for its copy. Only proposers ask this.
+    /// Checks that the constraints of a VM leave a second node for its copy. Only proposers ask this.
     ///
     /// # Errors
     /// [`StandbyRefusal::Impossible`].
-    pub fn check_second_node(&self, spec: &VmSpec) -> Result<(), StandbyRefusal> {
-        let constraints = &spec.placement.constraints;
+    pub fn check_second_node(&self, constraints: &[Constraint]) -> Result<(), StandbyRefusal> {
         let mut fit =
             self.view.nodes().filter(|node| constraints.iter().all(|it| it.holds(node.info.label(&it.key))));
         let why = "the constraints of the VM allow fewer than two nodes";

@@ -62,3 +62,15 @@ pub fn node_of_volumes(services: &[&ServiceSpec], volumes: &[NamedVolume]) -> Op
 pub fn on_node(node: &str) -> Constraint {
     Constraint { key: "node".into(), is: Condition::Equal(node.to_owned()) }
 }
+
+/// Removes the constraint by which a rollout has bound a VM of this service to a node, because a standby copy
+/// needs a second one. Returns whether there was one.
+pub fn unpin(service: &ServiceSpec, constraints: &mut Vec<Constraint>) -> bool {
+    let is_added = |it: &mut Constraint| is_pin(it) && !service.spec.placement.constraints.contains(it);
+    constraints.extract_if(.., is_added).count() > 0
+}
+
+/// Whether a constraint allows only one node.
+pub fn is_pin(constraint: &Constraint) -> bool {
+    constraint.key == "node" && matches!(constraint.is, Condition::Equal(_))
+}

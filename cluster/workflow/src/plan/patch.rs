@@ -201,6 +201,9 @@ impl<'a> Template<'a> {
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(view, &attachments);
+        if spec.standby_ms.is_some_and(|ms| ms > 0) {
+            super::links::unpin(self.service, &mut spec.placement.constraints);
+        }
         // Only the file declares its VMs disposable, so deleting that line protects their disks.
         let are_stored = view.volumes_on_storages || has.mounts.is_empty();
         if self.service.on_node_loss.is_none()

@@ -14,7 +14,7 @@ use super::Runner;
 use super::placement::Neighbours;
 use crate::error::{Error, Kind, unless};
 use crate::plan::inherit;
-use crate::plan::links::on_node;
+use crate::plan::links::{on_node, unpin};
 use crate::wait::VmRef;
 
 impl Runner<'_> {
@@ -32,7 +32,7 @@ impl Runner<'_> {
         }
         let beside = neighbours.constraint(self, template.service).await?;
         inherit::complete(&mut request, creation, beside);
-        let own = request.spec.placement.constraints.clone();
+        let mut own = request.spec.placement.constraints.clone();
         let preferred = creation.disk_node.clone().or(self.home_for(&request).await?);
         let at_disk = preferred.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
         let view =
@@ -43,7 +43,9 @@ impl Runner<'_> {
                     self.submit_new(request, creation, at_disk.clone()).await?
                 }
             };
-        if at_disk.is_some_and(|at_disk| view.spec.placement.constraints.contains(&at_disk)) {
+        let is_at_disk = at_disk.is_some_and(|at_disk| view.spec.placement.constraints.contains(&at_disk));
+        let has_standby = view.standby.is_some() || view.spec.standby_ms.is_some_and(|ms| ms > 0);
+        if (has_standby && unpin(template.service, &mut own)) || is_at_disk {
             // The VM must still be able to leave this node later.
             self.set_constraints(id, &own).await?;
         }

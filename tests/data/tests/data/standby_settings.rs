@@ -72,6 +72,10 @@ fn commands_files_and_defaults_set_the_bound(c: &Cluster) {
     let (first, second, third) = (compose("serve", "5s"), compose("serve", "8s"), compose("work", "8s"));
     assert_eq!([first.0, second.0, third.0], [Some(5000), Some(8000), Some(8000)]);
     assert!(first.1 == second.1 && second.1 != third.1, "only a new program replaces the VM");
+    until("the new VM has a copy", || c.vm("s-db-1")["standby"]["state"] == "current");
+    assert_eq!(c.vm("s-db-1")["spec"]["placement"]["constraints"], serde_json::json!([]));
+    c.write("app.yaml", "name: a\nvms:\n  db: {image: img, standby: 5s, constraints: [node=n1]}");
+    c.fails("blixard apply -f app.yaml", "cannot have a standby");
 }
 
 fn a_copy_that_is_behind_is_used_after_a_question_that_shows_its_age(c: &Cluster) {

@@ -201,7 +201,7 @@ fn the_same_sequences_find_a_vmm_that_disarms_before_the_entry() {
 #[test]
 fn groups_follow_any_sequence_of_commands() {
     let mut failovers = 0;
-    for seed in 0..seeds(8) {
+    for seed in 0..seeds(12) {
         let (mut cluster, mut dice) = (three_hosts(), Dice(seed));
         for step in 0..150 {
             let number = [1, 2, 3][dice.below(3)];
