@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -10,13 +11,11 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::control::MESSAGE_BYTES_MAX;
 use blixard_vmm_api::standby::{Message, Refusal, Request, Tracking};
 use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, recv, send, setsockopt, sockopt};
-use nix::sys::time::TimeVal;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::socket::{MsgFlags, recv, send};
 
-/// Longest wait for a reply, in seconds.
-const REPLY_MAX_S: i64 = 10;
+/// Longest wait for a reply.
+const REPLY_MAX: Duration = Duration::from_secs(10);
 /// Most ranges of a pass. A VMM keeps fewer, and is not trusted.
 const PASS_RANGES_MAX: usize = 1 << 18;
 
@@ -34,7 +33,7 @@ pub(super) struct Known {
 }
 
 pub(super) struct Channel {
-    socket: OwnedFd,
+    socket: UnixDatagram,
     /// Locked from a request to its reply.
     turn: Mutex<()>,
     known: Mutex<Known>,
@@ -47,9 +46,8 @@ pub(super) struct Channel {
 impl Channel {
     /// Blocks until the VMM has answered.
     pub fn new(socket: OwnedFd, positions: Vec<usize>) -> io::Result<Self> {
-        let limit = TimeVal::new(REPLY_MAX_S, 0);
-        setsockopt(&socket, sockopt::ReceiveTimeout, &limit)?;
-        setsockopt(&socket, sockopt::SendTimeout, &limit)?;
+        let socket = UnixDatagram::from(socket);
+        socket.set_nonblocking(true)?;
         let tracking = Tracking { period: 0, has_cut: false, armed: None };
         let known = Known { tracking, oldest: None, is_lost: false, is_ending: false, is_broken: false };
         let (known, taker) = (Mutex::new(known), Arc::default());
@@ -63,7 +61,8 @@ impl Channel {
 
     /// Waits until the VMM has news, or has ended. Nothing else may use the channel meanwhile.
     pub async fn readable(&self) -> io::Result<()> {
-        AsyncFd::with_interest(self.socket.as_fd(), Interest::READABLE)?.readable().await.map(drop)
+        // It is registered only now, so that the replies during a cut do not wake the runtime.
+        tokio::net::UnixDatagram::from_std(self.socket.try_clone()?)?.readable().await
     }
 
     /// Blocks until the reply.
@@ -80,9 +79,12 @@ impl Channel {
         let (socket, mut text) = (self.socket.as_raw_fd(), vec![0; MESSAGE_BYTES_MAX]);
         send(socket, &serde_json::to_vec(&request)?, MsgFlags::MSG_NOSIGNAL)?;
         let began = Instant::now();
-        while began.elapsed().as_secs() < REPLY_MAX_S.cast_unsigned() {
+        while began.elapsed() < REPLY_MAX {
             let length = match recv(socket, &mut text, MsgFlags::empty()) {
-                Err(Errno::EINTR) => continue,
+                Err(Errno::EAGAIN) => {
+                    poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], 1000_u16).ok();
+                    continue;
+                }
                 Ok(0) => return Err(io::Error::other("the VMM has ended")),
                 length => length?,
             };

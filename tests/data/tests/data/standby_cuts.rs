@@ -27,6 +27,7 @@ const DIGESTS: &str = "blixard exec db digest / 2 8 + digest /data 2 16";
 
 /// Runs `db` with a volume and 24 MiB of data on n3. Returns the host of its current copy.
 fn run_db(c: &Cluster) -> u32 {
+    c.good("blixard -q cluster limit-down --percent 100");
     c.good("blixard volume create --size 64M data; blixard node cordon n1 n2");
     c.run("--name db -v data:/data img serve");
     c.good("blixard node uncordon n1 n2; blixard exec db fill / 2 8 a + fill /data 2 16 b");
@@ -120,7 +121,6 @@ fn check_diverged(c: &Cluster, host: u32, last: Entry) {
 fn a_vm_boots_from_one_instant_when_its_host_is_lost(c: &Cluster) {
     let (mut source, mut copy) = (3, run_db(c));
     let digests = c.good(DIGESTS);
-    c.good("blixard cluster limit-down --percent 100");
     for round in 0..3 {
         count(c, source);
         let (user, old, third) = (c.on(copy), files(c), 6 - source - copy);
