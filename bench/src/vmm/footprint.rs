@@ -33,13 +33,6 @@ fn memory_kib(process: u32, guest_mib: u32) -> Result<(f64, f64), VmmError> {
     Ok((rss.into(), pss.into()))
 }
 
-/// Proportional set size of a process in KiB, with guest memory.
-pub fn pss_kib(process: u32) -> Result<f64, VmmError> {
-    let text = read(&format!("/proc/{process}/smaps_rollup"))?;
-    let line = text.lines().find(|l| l.starts_with("Pss:")).unwrap_or_default();
-    Ok(line.split_ascii_whitespace().nth(1).and_then(|w| w.parse().ok()).unwrap_or(f64::NAN))
-}
-
 fn read(path: &str) -> Result<String, VmmError> {
     fs::read_to_string(path).map_err(|e| VmmError::file(path.as_ref(), e))
 }
