@@ -236,6 +236,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     changes.all(&[
         ("POST P/volumes/data:restore", json!({"vm": "web"}), data),
         ("POST P/volumes/data:grow", json!({"size_mib": 32}), data),
+        ("POST P/volumes/data:standby", json!({"standby_ms": 0}), data),
         ("DELETE P/volumes/data", none(), data),
     ]);
     assert_eq!(agent.restored().len(), 1);

@@ -59,7 +59,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["GET P/vms/none:exec", "GET P/vms/none:console", "POST P/vms/none:export"]),
     ("uoaUOA", &["POST P/volumes", "DELETE P/volumes/none", "POST P/volumes/none:grow"]),
     ("uoaUOA", &["POST P/volumes/none:export", "POST P/volumes/none:import", "POST P/volumes/none:restore"]),
-    ("uoaUOA", &["POST P/volumes/none:hold"]),
+    ("uoaUOA", &["POST P/volumes/none:hold", "POST P/volumes/none:standby"]),
     ("uoaUOA", &["POST P/networks", "DELETE P/networks/none", "POST P/networks/none:allow"]),
     ("uoaUOA", &["PATCH P/networks/none", "POST P/networks/none:add-subnet"]),
     ("uoaUOA", &["POST P/services", "PATCH P/services/none", "DELETE P/services/none"]),

@@ -151,6 +151,8 @@ fn command_lines_of_docker_and_kubectl_are_accepted() {
         "volume attach 01ARZ3 web",
         "volume create --size 20G -l a=b --node n data",
         "volume grow data +5G",
+        "volume update --standby 5s data logs",
+        "start --from-standby --yes db",
         "volume rm --snapshots data",
         "volume snapshot data",
         "volume clone data@before check",

@@ -174,6 +174,8 @@ mod tests {
         assert_eq!(spec("web -- nginx -t"), json!({ "command": ["nginx", "-t"] }));
         assert_eq!(spec("web --health-retries 2"), json!({ "health": { "retries": 2 } }));
         assert_eq!(spec("web --cold"), json!({ "cold": true }));
+        assert_eq!(spec("web --standby 5s"), json!({ "standby_ms": 5000 }));
+        assert_eq!(spec("web --standby off"), json!({ "standby_ms": 0 }));
         assert_eq!(spec("web --stop-timeout -1"), json!({ "stop_grace_ms": 86_400_000 }));
         assert_eq!(spec("web -e cloud-init.ssh-keys=k"), json!({ "cloud_init": { "ssh_keys": "k" } }));
         assert_eq!(spec("web --cmdline debug"), json!({ "cmdline": "debug" }));
