@@ -31,6 +31,8 @@ struct Sent {
 struct Kept {
     /// The claim of the promotion that it carries out.
     promotes: Option<u64>,
+    /// After a restart, the state may learn only later that the copy is usable.
+    is_usable: bool,
     task: AbortHandle,
 }
 
@@ -81,19 +83,24 @@ pub(crate) async fn follow(api: Shared, stop: CancellationToken) {
         });
         let promotes =
             |record: &StandbyRecord| (record.state == StandbyState::Promoting).then_some(record.claim);
-        kept.retain(|id, task| records.get(id).is_some_and(|record| promotes(record) == task.promotes));
+        kept.retain(|id, task| {
+            records
+                .get(id)
+                .is_some_and(|it| (promotes(it), it.is_usable()) == (task.promotes, task.is_usable))
+        });
         api.standbys.retain(|id| records.contains_key(&id));
         let seen = api.local.host().seen;
         for (id, record) in &records {
             if record.source != here {
                 kept.entry(*id).or_insert_with(|| {
                     let (promotes, context, record) = (promotes(record), context.clone(), Arc::clone(record));
+                    let is_usable = record.is_usable();
                     let task = match promotes {
                         Some(_) => tasks.spawn(context.promote(record)),
-                        None if record.is_usable() => tasks.spawn(context.inspect(record)),
+                        None if is_usable => tasks.spawn(context.inspect(record)),
                         None => tasks.spawn(async {}),
                     };
-                    Kept { promotes, task }
+                    Kept { promotes, is_usable, task }
                 });
                 continue;
             }
