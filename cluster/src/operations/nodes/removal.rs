@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use crate::operations::error::detail;
 use crate::operations::options::Forced;
 use crate::operations::{Api, Call, Failure, Operation, Replied, conditions};
-use crate::state::{Answer, Command, Expected, MemberCommand, NodeId, NodeRecord, NodeStatus, Resource};
+use crate::state::{
+    Answer, Command, Expected, MemberCommand, NodeId, NodeRecord, NodeStatus, Refusal, Resource,
+};
 
 /// Longest wait until a removed node no longer votes.
 const VOTES_MAX: Duration = Duration::from_secs(5);
@@ -47,6 +49,13 @@ impl Operation for endpoint::DeleteNode {
                         conditions::only_if(expected, Resource::Node(node), removal(node, &holders));
                     let (revision, outcome) = api.propose_raw(key.clone(), command).await?;
                     let state = api.consensus.replica().state();
+                    let is_silent = state.node(node).is_some_and(|it| it.offer.status != NodeStatus::Up);
+                    if is_silent && let Err(refusal @ (Refusal::InUse { .. } | Refusal::Volume(_))) = &outcome
+                    {
+                        let next =
+                            format!("if its host is gone for good: blixard node rm --lost {}", cx.name);
+                        return Err(Failure::from(refusal.clone()).suggest(next));
+                    }
                     if outcome.is_ok() || holders.iter().all(|holder| state.node(*holder).is_some()) {
                         return Ok((revision, outcome?));
                     }

@@ -65,6 +65,7 @@ fn a_lost_host_is_removed_without_its_client_and_its_first_leader(c: &Cluster) {
     c.fails("blixard node rm --lost --yes n3", "answers");
 
     lose_third(c);
+    c.fails("blixard node rm n3", "blixard node rm --lost n3");
     c.fails("blixard node rm --lost n3", "--yes");
     let unagreed = c.request("POST", "/v1/nodes/n3:remove-lost", b"{}");
     assert!(unagreed["message"].as_str().unwrap().contains("default/bare"), "{unagreed}");
