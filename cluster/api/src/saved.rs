@@ -19,9 +19,9 @@ pub struct SavedFiles {
     /// What the VM has mounted over its root.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<SavedMount>,
-    /// Snapshots of further volumes of the VM, whose paths are not known any more.
+    /// What is not known about the mounts, and volumes that have no place among them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unplaced: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// One mount of a saved VM.

@@ -174,7 +174,7 @@ async fn volume(
         }
         "read" if volume.snapshot => {
             raw_stream::check(&head)?;
-            let session = saved_files::snapshot_here(&api, &caller, volume.id).await?;
+            let session = saved_files::snapshot_here(&api, &caller, &volume).await?;
             Ok(raw_stream::begin(head, session, api.stop.clone()))
         }
         "import" => transfer::import_here(&api, &volume, content.into()).await.map(respond::value),

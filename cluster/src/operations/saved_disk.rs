@@ -37,7 +37,7 @@ impl Found {
         source: Source,
         (disk, image, at_ms): (String, Option<String>, u64),
     ) -> Self {
-        let files = SavedFiles { at_ms, image, disks: vec![disk], mounts: Vec::new(), unplaced: Vec::new() };
+        let files = SavedFiles { at_ms, image, disks: vec![disk], mounts: Vec::new(), notes: Vec::new() };
         Self { subject, labels, source, files }
     }
 

@@ -5,12 +5,14 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blixard_agent_api::WantedDisk;
+use blixard_api::ProjectStr;
 use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::endpoint;
 use blixard_api::saved::SavedFiles;
-use blixard_api::{ProjectStr, VolumeId};
+use blixard_api::schedule::RUN_LABEL;
 use blixard_policy::Action;
 use blixard_util::remote_disk;
 use blixard_workflow::snapshot::parts_of;
@@ -26,6 +28,8 @@ use crate::state::{State, VolumeRecord, VolumeRefusal};
 
 /// Each open disk takes a thread, and that of a backup a process. A VM has up to 14 disks.
 static OPEN: Semaphore = Semaphore::const_new(28);
+/// The agent copies a disk that has changed in the last two seconds.
+const SETTLED: Duration = Duration::from_secs(3);
 
 fn of_snapshot(state: &State, project: &ProjectStr, snapshot: &Arc<VolumeRecord>) -> Result<Found, Failure> {
     if !snapshot.exists {
@@ -38,17 +42,28 @@ fn of_snapshot(state: &State, project: &ProjectStr, snapshot: &Arc<VolumeRecord>
     let first = (snapshot.name.clone(), image, snapshot.created_at_ms);
     let mut found =
         Found::new(subject, snapshot.labels.clone(), Source::Snapshot(Arc::clone(snapshot)), first);
-    let parts: Vec<_> = parts_of(&snapshot.labels, snapshot.id).collect();
+    let Some(original) = original.filter(|it| it.is_vm) else { return Ok(found) };
+    let mut parts: Vec<_> = parts_of(&snapshot.labels, snapshot.id).collect();
     // A snapshot does not record the paths of its volumes. A restore also takes those of today.
-    let vm = original.filter(|it| it.is_vm).and_then(|it| state.vm_named(project, &it.name));
-    if let Some(vm) = vm {
+    if let Some(vm) = state.vm_named(project, &original.name) {
+        let run = snapshot.labels.get(RUN_LABEL);
+        let of_run =
+            state.volumes_of(project, None).filter(|it| run.is_some() && it.labels.get(RUN_LABEL) == run);
+        let of_run =
+            of_run.filter_map(|it| Some((it.copy_of.as_ref().filter(|of| !of.is_vm)?, it.name.clone())));
+        let is_mounted =
+            |name: &str| vm.attachments.mounts.iter().any(|it| it.volume == name && it.path != "/");
+        parts.extend(of_run.map(|(of, part)| (of.name.as_str(), part)).filter(|(name, _)| is_mounted(name)));
         found.mount(&vm.attachments, |volume| {
             let (_, part) = parts.iter().find(|(own, _)| *own == volume)?;
             state.volume_named(project, part).map(|_| part.clone())
         });
+    } else {
+        let note = "is gone, so its mounts are unknown. At their paths, this shows the files of the image.";
+        found.files.notes.push(format!("The VM {} {note}", original.name));
     }
-    let names = parts.into_iter().map(|(_, part)| part);
-    found.files.unplaced = names.filter(|part| !found.files.disks.contains(part)).collect();
+    let unplaced = parts.iter().filter(|(_, part)| !found.files.disks.contains(part));
+    found.files.notes.extend(unplaced.map(|(name, part)| format!("The files of {name} are at {part}:/.")));
     Ok(found)
 }
 
@@ -95,7 +110,7 @@ impl Operation for endpoint::ReadSavedDisk {
                 open(&cx.caller, serve).map(Reply::new)
             }
             Source::Snapshot(snapshot) => match snapshot.node.filter(|node| *node != api.consensus.node()) {
-                None => snapshot_here(api, &cx.caller, snapshot.id).await.map(Reply::new),
+                None => snapshot_here(api, &cx.caller, &snapshot).await.map(Reply::new),
                 Some(node) => {
                     let path = format!("/v1/projects/{}/volumes/{}:read", cx.project, snapshot.id);
                     let forwarded = api.forward_upgrade(node, path).await?;
@@ -107,8 +122,14 @@ impl Operation for endpoint::ReadSavedDisk {
 }
 
 /// Opens a snapshot of this node. Nothing writes to one, so it need not be copied.
-pub(crate) async fn snapshot_here(api: &Api, caller: &Grant, id: VolumeId) -> Result<Session, Failure> {
-    let wanted = [WantedDisk { id: id.untyped(), since: None, in_place: true }];
+pub(crate) async fn snapshot_here(
+    api: &Api,
+    caller: &Grant,
+    snapshot: &VolumeRecord,
+) -> Result<Session, Failure> {
+    let age = Duration::from_millis(api.consensus.clock().now_ms().saturating_sub(snapshot.created_at_ms));
+    tokio::time::sleep(SETTLED.saturating_sub(age)).await;
+    let wanted = [WantedDisk { id: snapshot.id.untyped(), since: None, in_place: true }];
     let disk = api.ask_agent(move |agent| agent.capture(&wanted)).await?.disks.pop();
     let mut disk = File::from(disk.ok_or_else(|| Failure::internal("the agent has passed no disk"))?.file);
     open(caller, async move |stream| {

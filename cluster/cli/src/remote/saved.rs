@@ -11,7 +11,7 @@ use blixard_api::removal::AutoRemove;
 use blixard_api::saved::SavedFiles;
 use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_api::{VmId, endpoint, moment};
-use blixard_copy::saved::Step;
+use blixard_copy::saved::{Step, Tree};
 use blixard_vmm_api::guest::REST;
 use tokio::io::AsyncWriteExt;
 
@@ -22,6 +22,9 @@ use crate::local::signals::interrupted;
 use crate::output::progress::Progress;
 
 const PURPOSE: &str = "read saved disks";
+/// The memory of the VM, and what each disk adds for its cache and its journal.
+const MEMORY_MIB: u32 = 160;
+const DISK_MEMORY_MIB: u32 = 96;
 const TTL_MS: u64 = 60_000;
 const RENEWAL_PAUSE: Duration = Duration::from_secs(15);
 
@@ -48,7 +51,7 @@ pub async fn while_shown(
     let (client, project) = (&context.client, &context.project);
     let files = client.call(endpoint::GetSavedFiles.at((project, name))).await?;
     check_path(context, name, &files, &Path::new("/").join(path))?;
-    let request = reader(new_id()?.untyped(), &image(context, &files).await?);
+    let request = reader(new_id()?.untyped(), &image(context, &files).await?, files.disks.len());
     let (id, vm) = (request.id.to_string(), request.name.clone().unwrap_or_default());
     let whole = async {
         let progress = Progress::start(context.output, &format!("opening {name}"));
@@ -56,7 +59,7 @@ pub async fn while_shown(
         context.vm(&id).wait_ready(None, &progress).await?;
         let disks = files.disks.iter().enumerate().map(|(number, disk)| carry(context, &vm, number, disk));
         let shown = async {
-            let (stream, step) = (exec::open(context, context.vm(&id)).await?, show(&files).to_args());
+            let (stream, step) = (exec::open(context, context.vm(&id)).await?, show(&files, path).to_args());
             let ignore = async |_: &[u8]| Ok(());
             transfer::run_with(context.vm(&vm), stream, (step, PURPOSE), None::<tokio::io::Empty>, ignore)
                 .await?;
@@ -120,9 +123,7 @@ fn check_path(context: &Context, name: &str, files: &SavedFiles, path: &Path) ->
     for mount in files.mounts.iter().filter(|it| it.disk.is_none() && Path::new(&it.path).starts_with(path)) {
         context.output.note(&format!("{name} lacks the mount {}.", mount.path));
     }
-    for part in &files.unplaced {
-        context.output.note(&format!("No VM says where {part} was mounted. Its files are at {part}:/."));
-    }
+    files.notes.iter().for_each(|note| context.output.note(note));
     Ok(())
 }
 
@@ -141,8 +142,9 @@ async fn image(context: &Context, files: &SavedFiles) -> Result<String, CliError
     })
 }
 
-fn reader(id: VmId, image: &str) -> CreateVm {
+fn reader(id: VmId, image: &str, disks: usize) -> CreateVm {
     let spec = VmSpec {
+        memory_mib: MEMORY_MIB.saturating_add(DISK_MEMORY_MIB.saturating_mul(disks.try_into().unwrap_or(0))),
         entrypoint: Some(REST.map(str::to_owned).into()),
         command: Some(Vec::new()),
         cwd: Some("/".into()),
@@ -151,7 +153,7 @@ fn reader(id: VmId, image: &str) -> CreateVm {
         storage: Some(blixard_api::storage::LOCAL.into()),
         standby_ms: Some(0),
         health: Some(HealthSpec { command: Some(Vec::new()), ..HealthSpec::default() }),
-        // Backups leave out such VMs.
+        // Restores leave out such VMs.
         labels: [(BUILDER_LABEL.into(), "reader".into())].into(),
         auto_remove: Some(AutoRemove::default()),
         expiry: Some(Expiry { ttl_ms: TTL_MS, action: ExpiryAction::Remove }),
@@ -161,9 +163,13 @@ fn reader(id: VmId, image: &str) -> CreateVm {
     CreateVm { id, name, spec, attachments: Default::default(), chose_node_loss: false }
 }
 
-fn show(files: &SavedFiles) -> Step {
-    let mounts = files.mounts.iter().filter_map(|it| Some((it.path.clone(), it.disk?, it.subpath.clone())));
-    Step::Show { disks: files.disks.len(), is_over_image: files.image.is_some(), mounts: mounts.collect() }
+fn show(files: &SavedFiles, path: &Path) -> Step {
+    Step::Show(Tree {
+        disks: files.disks.len(),
+        is_over_image: files.image.is_some(),
+        wanted: path.to_string_lossy().into_owned(),
+        mounts: files.mounts.iter().map(|it| (it.path.clone(), it.disk, it.subpath.clone())).collect(),
+    })
 }
 
 /// Connects a disk to the guest. This ends only with a failure.

@@ -15,7 +15,7 @@ fn fill(host: Host, node: &str) -> String {
     host.run_idle("web", &["--constraint", &format!("node={node}"), "-v", "data:/srv/data", "-v", "/cache"]);
     let script = "cd /srv/data; yes | head -c 200000000 >large; sync; mkdir rows; echo one >rows/1
         head -c 9000000 /dev/urandom >rows/2; echo cached >/cache/c; echo mine >/etc/mine
-        ln -s /srv/data/rows /rows; rm /bin/vi; sync rows/1 rows/2 /cache/c /etc/mine /bin /; md5sum <rows/2";
+        ln -s /srv/data/rows /rows; ln -s /srv/data /data; rm /bin/vi; sync rows/1 rows/2 /cache/c /etc/mine /bin /; md5sum <rows/2";
     host.exec("web", &["sh", "-ec", script])
 }
 
@@ -51,6 +51,7 @@ fn single_files_come_back_from_a_snapshot_on_another_host(cluster: &Cluster) {
     first.blixard(&["cp", "web@never:/etc", "/root"]).refused(3, &["no snapshot or backup"]);
     first.blixard(&["snapshot", "--disk-only", "web", "bare"]).good();
     first.blixard(&["cp", "web@bare:/srv/data/rows", "/root"]).refused(3, &["lacks the mount /srv/data"]);
+    first.blixard(&["cp", "web@bare:/data/.", "/root"]).refused(1, &["/srv/data was not saved"]);
     first.until("! blixard ps -a | grep blixard-reader");
 }
 

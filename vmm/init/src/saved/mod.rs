@@ -26,7 +26,7 @@ pub fn run(step: Step) -> io::Result<()> {
             let mut disk = RemoteDisk::new(io::stdin().lock(), output)?;
             nbd::serve(number, disk.bytes, &mut blocks::Blocks::new(|segment| disk.segment(segment)))
         }
-        Step::Show { disks, is_over_image, mounts } => tree::show(disks, is_over_image, mounts),
+        Step::Show(wanted) => tree::show(wanted),
     }
 }
 
