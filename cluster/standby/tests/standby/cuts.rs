@@ -1,8 +1,9 @@
 //! A usable copy recovers to one instant, no older than its last confirmed cut.
 
-use std::io;
+use std::time::Duration;
+use std::{io, thread};
 
-use blixard_standby::BLOCK;
+use blixard_standby::{BLOCK, Extent, Guest};
 use proptest::prelude::*;
 
 use crate::world::{JOURNAL, World};
@@ -93,6 +94,20 @@ fn a_copy_survives_the_loss_of_power_at_each_step() {
     }
 }
 
+#[test]
+fn a_copy_survives_the_loss_of_power_while_it_recovers_from_a_crash_of_its_node() {
+    for (first, second) in (0..16).flat_map(|first| (0..8).map(move |second| (first, second))) {
+        let (world, mut source) = with_cut();
+        (0..first).for_each(|_| world.lock().write());
+        world.lock().fuse = Some(first);
+        source.session(&world).ok();
+        world.lock().fuse = Some(second);
+        world.open(["a", "b"]).ok();
+        world.lock().lose_power();
+        source.check(&world);
+    }
+}
+
 fn with_cut() -> (World, Source) {
     let (world, mut source) = (World::new(1), Source::default());
     source.session(&world).unwrap();
@@ -174,4 +189,43 @@ fn a_copy_follows_disks_that_grow_and_shrink() {
     source.has_cut = false;
     source.session(&world).unwrap();
     assert_eq!(world.lock().copy()[0][size], 0);
+}
+
+/// Writes 8 MiB during each pass, until it was slowed twice.
+#[derive(Default)]
+struct Hasty {
+    limits: Vec<Option<u64>>,
+}
+
+impl Guest for Hasty {
+    fn take(&mut self) -> io::Result<Vec<Extent>> {
+        if self.limits.len() >= 2 {
+            return Ok(Vec::new());
+        }
+        thread::sleep(Duration::from_millis(50));
+        Ok(vec![Extent { disk: 0, offset: 0, length: 8 << 20 }])
+    }
+
+    fn hold(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn release(&mut self) -> io::Result<bool> {
+        Ok(true)
+    }
+
+    fn slow(&mut self, limit: Option<u64>) -> io::Result<()> {
+        self.limits.push(limit);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_guest_that_outruns_the_passes_is_slowed_and_then_freed() {
+    let (mut sender, mut guest) = (with_cut().0.connect().unwrap(), Hasty::default());
+    assert!(sender.cut(&mut guest, 0, 0).unwrap().cut.is_some());
+    let [first, second] = [0, 1].map(|at| guest.limits[at].unwrap());
+    assert!(first <= 80 << 20 && second <= first / 2, "{:?}", guest.limits);
+    (0..20).for_each(|_| drop(sender.cut(&mut guest, 0, 0).unwrap()));
+    assert_eq!((guest.limits[2], guest.limits.last()), (Some(2 * second), Some(&None)));
 }

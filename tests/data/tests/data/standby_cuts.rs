@@ -15,8 +15,10 @@ pub const ALL: &[Case] = &[
     case!(3, a_dead_standby_stalls_nothing_and_its_copy_is_not_used_without_a_word).long(),
     case!(3, a_copy_outlasts_restarts_of_all_services_and_of_its_host).long(),
     case!(3, a_stop_and_a_suspension_end_with_a_cut_and_a_disk_grows_with_its_copy).long(),
-    case!(3, a_drain_sends_only_the_remainder_and_swaps_the_roles).long(),
+    case!(3, drains_and_moves_send_only_the_remainder_and_the_roles_swap).long(),
     case!(3, a_move_that_fails_leaves_a_vm_with_a_new_copy).long(),
+    case!(3, a_copy_that_its_host_has_lost_is_made_again_while_the_vm_is_idle).long(),
+    case!(3, a_vm_whose_group_cannot_be_opened_goes_on_writing).long(),
     case!(3, idle_vms_cause_no_cuts_and_no_entries).long(),
 ];
 
@@ -218,7 +220,9 @@ fn a_copy_outlasts_restarts_of_all_services_and_of_its_host(c: &Cluster) {
 fn a_stop_and_a_suspension_end_with_a_cut_and_a_disk_grows_with_its_copy(c: &Cluster) {
     let copy = run_db(c);
     c.good("blixard volume grow data 128M");
-    c.until("blixard exec db fill /data 100 2 c");
+    // Without CAP_SYS_RESOURCE, the agent cannot let a running VMM write more.
+    c.until("blixard exec db fill /data 100 2 c || { blixard restart db; false; }");
+    until_current(c);
     let far = c.good("blixard exec db digest /data 100 2");
     c.good("blixard exec db put /data/word first + sync; blixard suspend db");
     until("nothing is missing", || standby(c)["age_ms"] == 0);
@@ -239,11 +243,11 @@ fn a_stop_and_a_suspension_end_with_a_cut_and_a_disk_grows_with_its_copy(c: &Clu
     assert_eq!(c.good("blixard exec db digest /data 100 2"), far);
 }
 
-fn a_drain_sends_only_the_remainder_and_swaps_the_roles(c: &Cluster) {
+fn drains_and_moves_send_only_the_remainder_and_the_roles_swap(c: &Cluster) {
     let copy = run_db(c);
     count(c, 3);
     let digests = c.good(DIGESTS);
-    c.good("blixard exec db put /word cached; blixard node drain --wait n3; blixard node uncordon n3");
+    c.good("blixard exec db put /word cached; blixard node drain --wait n3");
     assert_eq!((c.host_of("db"), c.starts("db")), (copy, 1));
     c.has("db", "/word", "cached");
     assert_eq!(c.good(DIGESTS), digests);
@@ -251,20 +255,27 @@ fn a_drain_sends_only_the_remainder_and_swaps_the_roles(c: &Cluster) {
     let moved = || metric(c, 3, r#"blixard_moved_bytes_total{kind="disk"}"#);
     until("the move is counted", || moved() > 0);
     assert!(moved() < 8 << 20, "{} bytes of disks were sent", moved());
-    assert_eq!(until_current(c), 3);
-    assert!(sent(c, copy) < 8 << 20, "{} bytes were sent for the new copy", sent(c, copy));
+    // A drained host keeps no copies.
+    let third = 3 - copy;
+    until("the third host has a copy", || standby(c)["node"] == format!("n{third}"));
+    until_current(c);
+
+    c.good(format!("blixard migrate db --to n{third}"));
+    assert_eq!(until_current(c), copy);
+    assert!(sent(c, third) < 8 << 20, "{} bytes were sent for the new copy", sent(c, third));
 
     // A VM at rest needs no bytes of its disks at all.
     c.good("blixard stop db");
     until("nothing is missing", || standby(c)["age_ms"] == 0);
     let last = read_ledger(&files(c));
-    c.good("blixard migrate db --to n3; blixard start db");
-    assert!(metric(c, copy, r#"blixard_moved_bytes_total{kind="disk"}"#) < 1 << 20);
+    c.good(format!("blixard migrate db --to n{copy}; blixard start db"));
+    assert!(metric(c, third, r#"blixard_moved_bytes_total{kind="disk"}"#) < 1 << 20);
     assert_eq!((c.good(DIGESTS), read_ledger(&files(c))), (digests.clone(), last));
-    assert_eq!(until_current(c), copy);
-    c.power_off(&[3]);
-    until_runs_on(c, copy);
-    assert_eq!((c.good(DIGESTS), read_ledger(&files(c))), (digests, last));
+    assert_eq!(until_current(c), third);
+    c.power_off(&[copy]);
+    let user = c.on(3);
+    until_runs_on(&user, third);
+    assert_eq!((user.good(DIGESTS), read_ledger(&files(&user))), (digests, last));
 }
 
 fn a_move_that_fails_leaves_a_vm_with_a_new_copy(c: &Cluster) {
@@ -275,7 +286,7 @@ fn a_move_that_fails_leaves_a_vm_with_a_new_copy(c: &Cluster) {
     c.good(format!(
         "blixard migrate -d db --to n{copy}; until [ -e 3/node/hold-move.reached ]; do sleep .1; done"
     ));
-    assert_eq!(standby(c)["state"], "behind");
+    assert_eq!((standby(c)["state"].take(), standby(c)["usable"].take()), ("behind".into(), Value::Null));
     c.restart("agent", copy);
     fs::remove_file("3/node/hold-move").unwrap();
     assert_eq!((until_current(c), c.host_of("db")), (copy, 3));
@@ -283,6 +294,35 @@ fn a_move_that_fails_leaves_a_vm_with_a_new_copy(c: &Cluster) {
     until_runs_on(c, copy);
     check_loss(c, &old);
     assert_eq!(c.good(DIGESTS), digests);
+}
+
+fn a_copy_that_its_host_has_lost_is_made_again_while_the_vm_is_idle(c: &Cluster) {
+    let copy = run_db(c);
+    let (digests, before) = (c.good(DIGESTS), cuts(c, 3));
+    c.stop("agent", copy);
+    c.good(format!("rm {copy}/agent/volumes/*.img"));
+    c.start("agent", copy);
+    until("a cut is made", || cuts(c, 3) > before);
+    assert_eq!(until_current(c), copy);
+    c.power_off(&[3]);
+    until_runs_on(c, copy);
+    assert_eq!(c.good(DIGESTS), digests);
+}
+
+fn a_vm_whose_group_cannot_be_opened_goes_on_writing(c: &Cluster) {
+    run_db(c);
+    c.good("blixard stop db");
+    c.run("--name other -v data:/data img serve");
+    c.good("blixard stop other; blixard start db");
+    until_current(c);
+    c.good(format!("rm {}", c.file_of("vms/other")));
+    c.restart("node", 3);
+    c.good("blixard exec db count /data");
+    let (disks, late_ms) = (files(c), now_ms() + 2 * BOUND_MS);
+    until("the bound has passed twice", || now_ms() > late_ms);
+    c.good("blixard exec db put /word late + sync; blixard pause db");
+    assert!(read_ledger(&disks).at_ms > late_ms - BOUND_MS / 2);
+    assert_eq!(standby(c)["state"], "behind");
 }
 
 /// The share of a processor that nodes and agents use together during six seconds, in percent.
@@ -308,7 +348,7 @@ fn idle_vms_cause_no_cuts_and_no_entries(c: &Cluster) {
         }
     };
     c.good(
-        "for n in 1 2 3; do blixard node set n$n \
+        "for n in 1 2 3; do blixard -q node set n$n \
         --overcommit-cpu 1000000 --overcommit-memory 10000 --overcommit-disk 10000; done",
     );
     for_all("blixard run -d --wait ready --pull never -m 32M --disk 16M --name idle-% img serve");
