@@ -79,18 +79,37 @@ pub fn add(
     was_blank: bool,
     create: impl FnOnce() -> Result<u64, DiskError>,
 ) -> Result<(), DiskError> {
-    let cluster = host.core().plan.as_ref().map_or(0, |plan| plan.cluster);
-    let write = || {
-        let record =
-            CopyRecord { cluster, project, birth: system::random().map_err(io::Error::other)?, was_blank };
-        let path = records(host).join(id.to_string());
-        durable::folder(&records(host)).and_then(|()| durable::sync_folder_of(&records(host)))?;
-        durable::replace(&path, &serde_json::to_vec(&record)?).map(|()| record)
-    };
-    let record = write().map_err(failed("record the copy of"))?;
+    let (cluster, restored_at_ms) =
+        host.core().plan.as_ref().map_or((0, 0), |it| (it.cluster, it.restored_at_ms));
+    let birth = system::random().map_err(io::Error::other).map_err(failed("record the copy of"))?;
+    let record = CopyRecord { cluster, restored_at_ms, project, birth, was_blank };
+    write(host, id, &record)?;
     let size_bytes = create().inspect_err(|_| drop(forget(host, id)))?;
     host.core().copies.found.insert(id, (record, size_bytes));
     host.kept_changed();
+    Ok(())
+}
+
+fn write(host: &Host, id: VmId, record: &CopyRecord) -> Result<(), DiskError> {
+    let write = || {
+        durable::folder(&records(host)).and_then(|()| durable::sync_folder_of(&records(host)))?;
+        durable::replace(&records(host).join(id.to_string()), &serde_json::to_vec(record)?)
+    };
+    write().map_err(failed("record the copy of"))
+}
+
+/// Records that the cluster of the plan knows a copy, so that it can have it deleted.
+///
+/// # Errors
+/// The record cannot be written.
+pub fn take_over(host: &Host, id: VmId) -> Result<(), DiskError> {
+    let found = {
+        let core = host.core();
+        core.copies.found.get(&id).cloned().zip(core.plan.as_ref().map(|plan| plan.restored_at_ms))
+    };
+    let Some(((record, _), restored_at_ms)) = found else { return Ok(()) };
+    write(host, id, &CopyRecord { restored_at_ms, ..record })?;
+    host.core().copies.found.entry(id).and_modify(|(record, _)| record.restored_at_ms = restored_at_ms);
     Ok(())
 }
 
@@ -128,17 +147,19 @@ pub fn remove_disk(host: &Host, disk: VmId) -> Result<(), DiskError> {
     }
 }
 
+/// The copy that the node has offered for a disk of this size that a move brings.
+pub fn offered(host: &Host, to: MoveId, disk: VmId, size_bytes: u64) -> Option<VmId> {
+    let copies = &host.core().copies;
+    let fits = |id: &VmId| copies.found.get(id).is_some_and(|(_, size)| *size <= size_bytes);
+    copies.offered.get(&(to, disk)).map(|(id, _)| *id).filter(fits)
+}
+
 /// Makes the part of a move of the copy that the node has offered for it. Returns false if there is none.
 ///
 /// # Errors
 /// See [`DiskError`].
 pub fn give_to_move(host: &Host, to: MoveId, disk: VmId, size_bytes: u64) -> Result<bool, DiskError> {
-    let id = {
-        let copies = &host.core().copies;
-        let fits = |id: &VmId| copies.found.get(id).is_some_and(|(_, size)| *size <= size_bytes);
-        copies.offered.get(&(to, disk)).map(|(id, _)| *id).filter(fits)
-    };
-    let Some(id) = id else { return Ok(false) };
+    let Some(id) = offered(host, to, disk, size_bytes) else { return Ok(false) };
     rename(host, id, disk)?;
     host.core().copies.found.remove(&id);
     host.kept_changed();
@@ -163,6 +184,14 @@ pub fn open_journal(host: &Host, group: VmId) -> io::Result<File> {
         host.core().copies.journals.insert(group);
     }
     Ok(file)
+}
+
+/// Opens the journal of a group for reading.
+///
+/// # Errors
+/// An I/O error.
+pub fn read_journal(host: &Host, group: VmId) -> io::Result<File> {
+    File::open(journals(host).join(group.to_string()))
 }
 
 /// Deletes the journal of a group.

@@ -23,7 +23,6 @@ use blixard_agent_api::{Epoch, KeptDisk, Phase, Problem, ProblemKind, ProjectNam
 use blixard_vmm_api::VmId;
 
 use crate::disk::{DiskError, Saved};
-use crate::durable;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::Host;
@@ -32,8 +31,8 @@ use crate::host::kept::State;
 use crate::host::named::NAMED_EPOCH;
 use crate::record::{Record, Recorded};
 use crate::system::unix_ms;
-use crate::upgrade;
 use crate::vm::Vm;
+use crate::{copy_files, durable, upgrade};
 
 /// How long to wait for a VM that a worker is handling, and how often to check it.
 const CLAIM_TIME_MAX: Duration = Duration::from_secs(5);
@@ -139,6 +138,15 @@ pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u6
 pub fn put_as(host: &Host, volume: KeptDisk, saved: &Saved) -> Result<(), KeptError> {
     let id = volume.id;
     put_in_state(host, volume, State::Here, || host.disks.adopt(saved, id).map_err(KeptError::Volume))
+}
+
+/// Gives the disk `from` the identity of the kept disk with this description.
+///
+/// # Errors
+/// See [`KeptError`].
+pub fn put_renamed(host: &Host, volume: KeptDisk, from: VmId) -> Result<(), KeptError> {
+    let id = volume.id;
+    put_in_state(host, volume, State::Here, || copy_files::rename(host, from, id).map_err(KeptError::Volume))
 }
 
 /// Adds a kept disk. `create` creates its data, and returns the size in bytes.

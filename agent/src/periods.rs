@@ -111,29 +111,43 @@ pub fn before_launch(host: &Host, plan: &VmPlan, wakes: bool) -> io::Result<Opti
     let claim = standby.claim.max(last.and_then(|last| last.armed).map_or(0, |armed| armed.claim));
     let is_armed = standby.is_current || continued.is_some() || was_armed;
     let armed = is_armed.then_some(Armed { claim, bound_ms: standby.bound_ms });
-    Ok(Some(Tracking { period, has_cut: continued.is_some(), armed }))
+    Ok(Some(Tracking { period, has_cut: continued.is_some(), armed, is_lost: false }))
+}
+
+/// The disks to which the newest VMM of a VM writes.
+fn written_by(host: &Host, vm: VmId) -> Vec<VmId> {
+    let writes = host.core().recorded(vm).and_then(|recorded| Some(recorded.launch.as_ref()?.writes.clone()));
+    vm_disks::written(vm, &writes.unwrap_or_default()).into_iter().map(|disk| disk.volume).collect()
+}
+
+/// Notes it if a VMM says that it has lost writes. Otherwise a comparison would carry the damage to the copy.
+pub fn note_loss(host: &Host, vm: VmId, tracking: Option<Tracking>) {
+    if !tracking.is_some_and(|it| it.is_lost) {
+        return;
+    }
+    for disk in written_by(host, vm) {
+        if let Err(error) = host.periods.damaged.add(disk) {
+            tracing::warn!(%vm, %disk, %error, "cannot store that a disk has lost writes");
+        }
+    }
 }
 
 /// Lets the period of a VMM that has ended continue, if its last cut has all its writes.
 pub fn after_exit(host: &Host, vm: VmId) {
-    let writes = host.core().recorded(vm).and_then(|recorded| Some(recorded.launch.as_ref()?.writes.clone()));
-    let own = Keeper::Vmm(vm, host.boot_id.clone());
-    for disk in vm_disks::written(vm, &writes.unwrap_or_default()) {
-        let Some(period) = host.periods.of(disk.volume).filter(|period| period.keeper == own) else {
-            continue;
-        };
-        if let Err(error) = rest(host, vm, disk.volume, &period) {
-            tracing::warn!(%vm, disk = %disk.volume, %error, "cannot store that a disk is equal to its copy");
+    let last = read_exit_record(&host.config.files_of(vm)).and_then(|record| record.standby);
+    note_loss(host, vm, last);
+    let Some(last) = last.filter(|last| last.has_cut) else { return };
+    let own = Period { number: last.period, keeper: Keeper::Vmm(vm, host.boot_id.clone()) };
+    for disk in written_by(host, vm).into_iter().filter(|disk| host.periods.of(*disk).as_ref() == Some(&own))
+    {
+        if let Err(error) = rest(host, vm, disk, &own) {
+            tracing::warn!(%vm, %disk, %error, "cannot store that a disk is equal to its copy");
         }
     }
 }
 
 fn rest(host: &Host, vm: VmId, disk: VmId, period: &Period) -> io::Result<()> {
     let files = host.config.files_of(vm);
-    let last = read_exit_record(&files).and_then(|record| record.standby);
-    if !last.is_some_and(|last| last.has_cut && last.period == period.number) {
-        return Ok(());
-    }
     let (stamp, ended) = (flushed(host, disk)?, Stamp::of(&fs::metadata(files.join(EXIT_RECORD))?));
     // Another program may have written to the disk since the VMM ended.
     if stamp.map(|it| it.changed_at) <= ended.map(|it| it.changed_at) {

@@ -16,9 +16,9 @@ use crate::cgroup::Limits;
 use crate::guest_text::{last_part, printable};
 use crate::host::Host;
 use crate::launch::CONTROL_SOCKET;
-use crate::process;
 use crate::vm::{RunningVmm, Vm, VmmState};
 use crate::vmm_watch::{Link, VmmProcess, Watched};
+use crate::{periods, process};
 
 /// Pause before connecting again to a VMM that closed the connection.
 const RECONNECT: Duration = Duration::from_millis(500);
@@ -155,6 +155,8 @@ fn receive_event(host: &Host, vm: VmId, link: &Arc<Link>, token: u64) {
     match link.receive() {
         Ok(None) => {}
         Ok(Some(FromVmm::Reply(Reply::Status(status)) | FromVmm::Event(Event::Changed(status)))) => {
+            // A VMM that crashes leaves no exit record.
+            periods::note_loss(host, vm, status.standby);
             host.change(vm, |entry| update_status(entry, status));
         }
         Ok(Some(FromVmm::Reply(Reply::Refused { reason }))) => {

@@ -31,7 +31,8 @@ pub struct VmStandby {
 #[serde(default, deny_unknown_fields)]
 pub struct StandbyPlan {
     /// The groups of which this host keeps copies, by an id that names their journal. The agent deletes
-    /// copies and journals that are not listed, unless the plan [keeps all](crate::HostPlan::keeps_all).
+    /// copies and journals that are not listed, unless the plan [keeps all](crate::HostPlan::keeps_all). A copy
+    /// that a restored cluster does not know becomes a kept disk.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub groups: BTreeMap<VmId, GroupPlan>,
     /// For VMs and named volumes of this plan: the copy that becomes the disk. The node has applied its
@@ -100,6 +101,9 @@ pub enum StandbyRequest {
     Source {
         /// VMs and named volumes, at most [`OPENED_MAX`].
         disks: Vec<VmId>,
+        /// The log has what [`StandbyReply::Damaged`] says, so the agent forgets it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        knows_damage: bool,
     },
     /// Source: the standby has confirmed a cut of these resting disks. Their next VMM continues the period,
     /// and begins armed. Refused if the period has ended. Returns [`StandbyReply::Done`].
@@ -147,6 +151,8 @@ pub enum StandbyReply {
         /// The disks are equal to the last confirmed cut of this period.
         has_cut: bool,
     },
+    /// A VMM has lost writes to one of these disks, so the copy may be better. Nothing was opened.
+    Damaged,
     /// The descriptors are these copies, and then the journal: a regular file for the node, empty at first.
     Copies(Vec<OpenCopy>),
     /// The VMs and volumes whose parts are copies now.

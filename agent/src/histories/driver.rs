@@ -66,7 +66,9 @@ impl DiskDriver for TrackedDisks {
 
     fn remove(&self, vm: VmId) -> Result<(), DiskError> {
         self.forget(vm)?;
-        self.inner.remove(vm)
+        self.inner.remove(vm)?;
+        let failed = |source| DiskError::Io { operation: "forget the damage of", source };
+        self.periods.damaged.forget(vm).map_err(failed)
     }
 
     fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, DiskError> {

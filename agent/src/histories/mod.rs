@@ -3,6 +3,7 @@
 //! `history` has the changes of one volume, `files` stores them, and `driver` ends the period of a volume
 //! that is replaced. `periods` has the like for standbys.
 
+mod damaged;
 mod driver;
 mod files;
 mod history;

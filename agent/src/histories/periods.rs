@@ -10,6 +10,7 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
+use super::damaged::Damaged;
 use super::files::{Stamp, make_witness};
 use crate::disk::file::WITNESS;
 use crate::durable;
@@ -48,6 +49,8 @@ pub struct Periods {
     witness: PathBuf,
     /// `None` stands for an invalid file.
     all: Mutex<BTreeMap<VmId, Option<Period>>>,
+    /// The disks that have lost writes. That outlasts their periods.
+    pub damaged: Damaged,
 }
 
 impl Periods {
@@ -68,7 +71,7 @@ impl Periods {
             let period = stored.filter(|(_, stamp)| Some(*stamp) == present).map(|(period, _)| period);
             all.extend(entry.file_name().to_str().and_then(|name| Some((name.parse().ok()?, period))));
         }
-        Ok(Self { folder, witness, all: Mutex::new(all) })
+        Ok(Self { folder, witness, all: Mutex::new(all), damaged: Damaged::load(state.join("damaged"))? })
     }
 
     /// The period of a disk, if it has one.

@@ -16,6 +16,9 @@ use super::Core;
 pub struct CopyRecord {
     /// See `HostPlan::cluster`.
     pub cluster: u64,
+    /// `HostPlan::restored_at_ms` of the newest cluster that has taken it over.
+    #[serde(default)]
+    pub restored_at_ms: u64,
     /// Only a VM or volume of this project can get the copy.
     pub project: ProjectName,
     /// See `OpenCopy::birth`.
@@ -52,8 +55,11 @@ pub enum Step {
     Grow(u64),
     /// Delete it.
     Delete,
-    /// It is of another cluster, and may be all that is left of its data. List it among the kept disks.
+    /// Its cluster is another one, or was restored and does not know it. It may be all that is left of its
+    /// data, so make it a kept disk.
     Abandon,
+    /// Record that the restored cluster knows it.
+    TakeOver,
     /// Delete the journal of the group with this id.
     DeleteJournal,
     /// Look again soon.
@@ -132,7 +138,11 @@ impl Core {
                 // An earlier placement of the VM leaves first.
                 Some(disk) if is_own(disk) && self.recorded(disk).is_none() => Step::Promote(disk),
                 Some(_) if promoted.contains_key(id) => Step::Wait,
-                _ if listed.contains(id) || plan.keeps_all => continue,
+                _ if record.restored_at_ms != plan.restored_at_ms && !listed.contains(id) => Step::Abandon,
+                // The recovery may still drop it, which no user has asked for.
+                _ if plan.keeps_all => continue,
+                _ if record.restored_at_ms != plan.restored_at_ms => Step::TakeOver,
+                _ if listed.contains(id) => continue,
                 _ => Step::Delete,
             };
             steps.push((*id, step));
@@ -148,7 +158,9 @@ impl Core {
             };
             steps.push((copy.id, step));
         }
-        let is_needed = |group: &&VmId| plan.keeps_all || plan.standby.groups.contains_key(group);
+        // A copy may lack a part of its last cut.
+        let keeps_all = plan.keeps_all || steps.iter().any(|(_, step)| *step == Step::Abandon);
+        let is_needed = |group: &&VmId| keeps_all || plan.standby.groups.contains_key(group);
         steps.extend(
             self.copies.journals.iter().filter(|it| !is_needed(it)).map(|it| (*it, Step::DeleteJournal)),
         );

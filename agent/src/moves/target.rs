@@ -20,7 +20,7 @@ use crate::host::snapshots::Complete;
 use crate::host::{Core, Host};
 use crate::named::incoming;
 use crate::volume_steps::Role;
-use crate::{copy, durable, moving, snapshot};
+use crate::{copy, copy_files, durable, moving, snapshot};
 
 fn invalid(reason: impl std::fmt::Display) -> Problem {
     refused(ProblemKind::Invalid, format!("the manifest of the move is wrong: {reason}"))
@@ -43,7 +43,7 @@ pub fn prepare(host: &Host, id: MoveId, manifest: Manifest) -> Result<(), Proble
         None => {
             manifest::check(&plan, &moved, &manifest, &facts).map_err(invalid)?;
             check_processor(host, &plan, &facts)?;
-            check_room(host, &manifest.parts)?;
+            check_room(host, id, &manifest.parts)?;
             // Otherwise the content can arrive while the parts are copied.
             if moved.live.is_some() {
                 check_content(host, &moved)?;
@@ -79,10 +79,18 @@ fn check_processor(host: &Host, plan: &HostPlan, facts: &Facts) -> Result<(), Pr
 }
 
 /// Refuses parts that would take the space that must stay free. Without it the host deletes kept disks.
-fn check_room(host: &Host, parts: &[Part]) -> Result<(), Problem> {
+fn check_room(host: &Host, id: MoveId, parts: &[Part]) -> Result<(), Problem> {
+    // A part that is made of a standby copy has that room already.
+    let present = |part: &Part| {
+        let PartName::Disk(disk) = part.name else { return None };
+        let copy = Place::Volume(copy_files::offered(host, id, disk, part.size_bytes)?);
+        copy.used_bytes(host, &copy.open(host, false).ok()?, part.size_bytes).ok()
+    };
     let bytes = |of_disks: bool| {
         let chosen = parts.iter().filter(|part| is_disk(part.name) == of_disks);
-        chosen.map(|part| part.used_bytes).fold(0, u64::saturating_add)
+        chosen
+            .map(|part| part.used_bytes.saturating_sub(present(part).unwrap_or(0)))
+            .fold(0, u64::saturating_add)
     };
     let (disks, files) = (bytes(true), bytes(false));
     let (for_volumes, for_files) = (host.disks.space(), Space::of(&host.config.state));
@@ -205,7 +213,7 @@ fn create(host: &Host, id: MoveId, mark: &Mark, parts: &[Part], facts: &Facts) -
             (|error| not_created(&label(name), &error), |error| no_volume(name, &error));
         let create_disk = |disk| {
             let is_copy =
-                name == PartName::Disk(disk) && crate::copy_files::give_to_move(host, id, disk, size_bytes)?;
+                name == PartName::Disk(disk) && copy_files::give_to_move(host, id, disk, size_bytes)?;
             if is_copy { Ok(()) } else { incoming::create_blank(host, disk, size_bytes) }
         };
         match place(host, id, mark, index, name) {

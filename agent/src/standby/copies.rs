@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::ProjectName;
 use blixard_vmm_api::VmId;
 
+use super::abandoned;
 use crate::disk::DiskError;
 use crate::error::sentence;
 use crate::host::copies::Step;
 use crate::host::kept::State;
 use crate::host::{Core, Host};
 use crate::named::incoming::create_blank;
-use crate::system::unix_ms;
 use crate::{copy_files, kept};
 
 /// Time after which a step that has failed or must wait is looked at again.
@@ -77,9 +77,8 @@ fn carry_out(host: &Host, id: VmId, step: &Step) -> Result<(), String> {
             host.core().copies.found.entry(id).and_modify(|(_, size)| *size = *size_bytes);
         }),
         Step::Delete => host.disks.remove(id).and_then(|()| forget()).map(|_| host.unlock_waiting(id)),
-        Step::Abandon => forget().map(|copy| {
-            copy.into_iter().for_each(|(_, size_bytes)| host.kept.add_stray(id, size_bytes, unix_ms()));
-        }),
+        Step::Abandon => return abandoned::keep(host, id).map(|()| host.unlock_waiting(id)),
+        Step::TakeOver => copy_files::take_over(host, id),
         Step::DeleteJournal => copy_files::delete_journal(host, id),
         Step::Wait => Ok(()),
     };

@@ -2,7 +2,9 @@
 //!
 //! * `source`: the disks and the VMM of a VM that has a standby
 //! * `copies`: this host's copies of the disks of other hosts
+//! * `abandoned`: copies that no cluster knows any more
 
+mod abandoned;
 mod copies;
 mod source;
 
@@ -30,7 +32,7 @@ type Answer = Result<(StandbyReply, Vec<OwnedFd>), Problem>;
 /// See [`StandbyRequest`].
 pub fn handle(host: &Host, request: StandbyRequest) -> Answer {
     match request {
-        StandbyRequest::Source { disks } => source::open_source(host, &disks),
+        StandbyRequest::Source { disks, knows_damage } => source::open_source(host, &disks, knows_damage),
         StandbyRequest::Settle { disks, period } => source::settle(host, &disks, period),
         StandbyRequest::Copies { group, skip } => open_copies(host, group, skip),
         StandbyRequest::GiveToMove { group, to } => offer(&mut host.core(), group, to),
@@ -70,6 +72,9 @@ fn open_copies(host: &Host, group: VmId, skip: usize) -> Answer {
     let mut copies = found(&host.core(), group, skip)?;
     let mut files = copies.iter().map(|copy| open(host, copy.id, true)).collect::<Result<Vec<_>, _>>()?;
     let journal = copy_files::open_journal(host, group).map_err(failed)?;
+    if abandoned::needs(host, &journal).map_err(failed)? {
+        return Err(not_now("a copy that the cluster does not know needs the journal first"));
+    }
     // One of these disks may have got another use meanwhile.
     if found(&host.core(), group, skip)? != copies {
         return Err(not_now("the copies have changed"));

@@ -106,17 +106,25 @@ fn open_all(host: &Host, disks: &[VmId]) -> Result<Vec<OwnedFd>, Problem> {
     disks.iter().map(|disk| open(host, *disk, false).map(OwnedFd::from)).collect()
 }
 
-pub(super) fn open_source(host: &Host, disks: &[VmId]) -> Answer {
+pub(super) fn open_source(host: &Host, disks: &[VmId], knows_damage: bool) -> Answer {
     check(&host.core(), disks)?;
     let is_clear = |core: &Core| writer(core, disks).is_some() || is_quiet(core, disks);
     if !host.wait_for(Instant::now() + WORKER_TIME_MAX, is_clear) {
         return Err(busy());
     }
     let running = writer(&host.core(), disks);
-    match running {
+    let opened = match running {
         Some((vm, process, written)) => open_running(host, disks, vm, &process, &written),
         None => open_resting(host, disks),
+    };
+    // Only now, because a VMM may have ended meanwhile.
+    for disk in disks.iter().filter(|disk| host.periods.damaged.contains(**disk)) {
+        if !knows_damage {
+            return Ok((StandbyReply::Damaged, vec![]));
+        }
+        host.periods.damaged.forget(*disk).map_err(failed)?;
     }
+    opened
 }
 
 fn open_running(

@@ -28,6 +28,8 @@ pub const ALL: &[(&str, fn())] = &[
     ("standby_copies_are_created_grown_and_deleted_and_no_vm_takes_one", standbys::copies),
     ("standby_copies_become_disks_although_the_agent_is_killed", standbys::promotion),
     ("standby_disks_that_have_diverged_are_kept_and_return_only_on_request", standbys::diverged),
+    ("standby_disks_that_have_lost_writes_stay_closed_until_the_log_knows_it", standbys::damage),
+    ("standby_copies_that_a_restored_cluster_does_not_know_are_kept_at_their_cut", standbys::restored),
     ("standby_copies_and_disks_swap_their_roles_in_a_move", standbys::swap),
     (
         "moved_disks_and_snapshots_are_equal_keep_their_holes_and_start_on_the_target",

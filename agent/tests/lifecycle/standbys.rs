@@ -1,8 +1,10 @@
 //! Both ends of a standby with a real agent process: the periods of a source, and the life of copies.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_agent::system::boottime_ms;
@@ -16,6 +18,9 @@ use blixard_agent_api::{
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::standby::Tracking;
 use blixard_vmm_api::{VmId, VolumeId};
+use crc32c::crc32c;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use serde_json::json;
 
 use super::agent::{Agent, files, of, plan, read, vm, volume, with_content, write};
 use super::backed_up::Host;
@@ -62,7 +67,7 @@ impl Host {
     }
 
     fn source(&self) -> (StandbyReply, Vec<File>) {
-        ask(&self.agent, &StandbyRequest::Source { disks: self.disks() })
+        ask(&self.agent, &StandbyRequest::Source { disks: self.disks(), knows_damage: false })
     }
 
     fn resting(&self) -> (u64, bool) {
@@ -96,7 +101,7 @@ pub fn periods() {
     assert!(&text == b"own" && own.write_all_at(b"x", 0).is_err());
     channel.read_exact(&mut text).unwrap();
     assert_eq!(&text, b"vmm");
-    let part = StandbyRequest::Source { disks: vec![host.vm.vm] };
+    let part = StandbyRequest::Source { disks: vec![host.vm.vm], knows_damage: false };
     assert_eq!(refusal(&host.agent, part), ProblemKind::NotNow);
 
     let period = host.tracking().unwrap().period;
@@ -189,6 +194,33 @@ pub fn arming() {
     until("released", || host.tracking().is_none());
 }
 
+pub fn damage() {
+    for name in ["leaky", "damaged"] {
+        let mut host = Host::with_standby();
+        host.stop();
+        let healthy = std::mem::replace(&mut host.vm.name, name.into());
+        host.start();
+        if name == "leaky" {
+            host.stop();
+        } else {
+            let pid = nix::unistd::Pid::from_raw(host.agent.vmms()[0]);
+            nix::sys::signal::kill(pid, nix::sys::signal::SIGKILL).unwrap();
+            host.until_ended();
+        }
+        assert_eq!(host.source().0, StandbyReply::Damaged, "{name}");
+        host.boot();
+        host.vm.name = healthy;
+        host.start();
+        let (reply, files) = host.source();
+        assert_eq!((reply, files.len()), (StandbyReply::Damaged, 0), "{name}");
+        let knowing = StandbyRequest::Source { disks: host.disks(), knows_damage: true };
+        assert!(matches!(ask(&host.agent, &knowing).0, StandbyReply::Running { .. }));
+        host.agent.restart();
+        host.apply();
+        assert!(matches!(host.source().0, StandbyReply::Running { .. }));
+    }
+}
+
 fn copy(number: u128, of: VmId) -> CopyPlan {
     CopyPlan { id: VmId::from_u128(number), of, size_bytes: 32 * MIB, reuses_disk: false }
 }
@@ -249,6 +281,54 @@ pub fn copies() {
     agent.until_phase(thief.vm, Phase::Running);
     until("deleted", || journals(&agent) == 0 && !volume(&agent, both[1].id).exists());
     assert_eq!(read(&agent, thief.vm), [0; 3]);
+}
+
+/// Writes a journal whose cut is committed and not applied. It has the word `new` for each copy.
+fn commit(journal: &File, copies: &[OpenCopy]) {
+    let names: Vec<String> = copies.iter().map(|it| format!("{}-{:x}", it.id, it.birth)).collect();
+    let record = |disk: u16| [&disk.to_le_bytes()[..], &[1], &[0; 8], &3_u32.to_le_bytes(), b"new"].concat();
+    let records: Vec<u8> = (0..).zip(copies).flat_map(|(disk, _)| record(disk)).collect();
+    let sizes: BTreeMap<_, _> = names.iter().map(|name| (name, 32 * MIB)).collect();
+    let cut = json!({ "number": 1, "token": 1, "at_ms": 1, "disks": sizes });
+    let pending = json!({ "disks": names, "bytes": records.len(), "crc": crc32c(&records) });
+    let head = json!({ "sequence": 2, "cut": cut, "pending": pending }).to_string().into_bytes();
+    let fields = [crc32c(&head), head.len().try_into().unwrap()].map(u32::to_le_bytes).concat();
+    journal.write_all_at(&[fields, head].concat(), 0).unwrap();
+    journal.write_all_at(&records, 32 << 10).unwrap();
+}
+
+pub fn restored() {
+    // A host that is down misses the plans that keep all.
+    for (keeps_all, known) in [(true, 1), (false, 1), (false, 0)] {
+        let mut agent = Agent::new();
+        let both = [copy(1, vm(1, "a").vm), copy(2, vm(2, "b").vm)];
+        agent.client.apply(HostPlan { standby: group(&both), ..plan(1, &[]) }).unwrap();
+        let copies = fill(&agent);
+        commit(&open(&agent).1[2], &copies);
+        let restored = |generation, copies: &[CopyPlan]| {
+            let standby = if copies.is_empty() { StandbyPlan::default() } else { group(copies) };
+            HostPlan { standby, restored_at_ms: 5, ..plan(generation, &[]) }
+        };
+        agent.client.apply(HostPlan { keeps_all, ..restored(2, &both[..known]) }).unwrap();
+        if known > 0 {
+            // The node would drop the records of the unknown copy.
+            open(&agent).1[1].set_len(0).unwrap();
+        }
+        agent.restart();
+        agent.client.apply(restored(3, &both[..known])).unwrap();
+        let kept = agent.until("kept", |it| it.kept.len() == 2 - known && it.copies.len() == known).kept;
+        assert!(
+            kept.iter().all(|it| it.name == "standby-copy" && read(&agent, it.id) == *b"new"),
+            "{kept:?}"
+        );
+
+        // What the restored cluster has known, it can delete.
+        let record = agent.path(&format!("state/copies/{}", both[0].id));
+        until("taken over", || known == 0 || fs::read_to_string(&record).unwrap().contains("at_ms\":5"));
+        agent.client.apply(restored(4, &[])).unwrap();
+        until("deleted", || journals(&agent) == 0);
+        assert_eq!(agent.until("empty", |it| it.copies.is_empty()).kept, kept);
+    }
 }
 
 pub fn promotion() {
@@ -324,8 +404,24 @@ pub fn diverged() {
     assert_eq!(read(&host.agent, of_data.vm), *b"new");
 }
 
+struct Mounted(PathBuf);
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        umount2(&self.0, MntFlags::MNT_DETACH).unwrap();
+    }
+}
+
 pub fn swap() {
     let (mut pair, data) = (Pair::new(), named(1, "data"));
+    // The target has no room for the disks beside their copies.
+    let place = pair.target.agent.path("state/volumes");
+    mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), Some("size=64m")).unwrap();
+    let _mounted = Mounted(place);
+    let occupy = |agent: &Agent, disk: VmId| {
+        let file = File::options().write(true).open(volume(agent, disk)).unwrap();
+        file.write_all_at(&vec![1; 20 << 20], MIB).unwrap();
+    };
     let a = mounted(&data, "/data", vm(1, "a"));
     let disks = [a.vm, data.id.untyped()];
     pair.source.run(&Group { vms: vec![a.clone()], volumes: vec![data.clone()] });
@@ -337,7 +433,8 @@ pub fn swap() {
     disks.iter().for_each(|disk| write(&pair.source.agent, *disk, b"old"));
     let standby = group(&[copy(1, disks[0]), copy(2, disks[1])]);
     pair.target.plan(&Group::default(), HostPlan { standby: standby.clone(), ..HostPlan::default() });
-    fill(&pair.target.agent);
+    fill(&pair.target.agent).iter().for_each(|copy| occupy(&pair.target.agent, copy.id));
+    disks.iter().for_each(|disk| occupy(&pair.source.agent, *disk));
 
     let moves = pair.moves();
     let outgoing = MovesPlan { outgoing: moves.clone(), ..MovesPlan::default() };
@@ -345,8 +442,10 @@ pub fn swap() {
     let incoming = MovesPlan { incoming: moves.clone(), ..MovesPlan::default() };
     pair.target.plan(&pair.group.moved(), HostPlan { moves: incoming, standby, ..HostPlan::default() });
     let give = StandbyRequest::GiveToMove { group: GROUP, to: pair.id };
+    pair.take(Step::Describe).unwrap();
+    assert_eq!(pair.take(Step::Prepare).unwrap_err().kind, ProblemKind::NoRoom);
     assert_eq!(ask(&pair.target.agent, &give).0, StandbyReply::Given(vec![]));
-    [Step::Describe, Step::Prepare].into_iter().for_each(|step| pair.take(step).unwrap());
+    pair.take(Step::Prepare).unwrap();
     assert_eq!(ask(&pair.target.agent, &give).0, StandbyReply::Given(disks.into()));
     [Step::Complete, Step::HandOver, Step::Arrive].into_iter().for_each(|step| pair.take(step).unwrap());
     assert_eq!(disks.map(|disk| read(&pair.target.agent, disk)), [*b"one", *b"two"]);

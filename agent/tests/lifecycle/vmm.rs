@@ -180,7 +180,7 @@ pub fn run(number: RawFd) -> ! {
     let continues = config.incoming.is_some() || config.restore.as_ref().is_some_and(|it| it.same_vm);
     let is_paused = config.incoming.is_some() || config.restore.as_ref().is_some_and(|it| it.paused);
     PAUSED.store(is_paused, Ordering::SeqCst);
-    *STANDBY.lock().unwrap() = config.standby;
+    *STANDBY.lock().unwrap() = config.standby.map(|it| Tracking { is_lost: name == "damaged", ..it });
     match name.as_str() {
         "brittle" if continues => end(&config, ExitReason::BadConfig { detail: "another processor".into() }),
         "template" if config.memory_mib == RESETS_MIB => end(&config, ExitReason::Reset),
@@ -330,7 +330,7 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             Request::Migrate(request) => guest::migrate(&request, files),
             Request::Stats => guest::stats(),
             Request::OpenStandby { period } => {
-                let new = Tracking { period, has_cut: false, armed: None };
+                let new = Tracking { period, has_cut: false, armed: None, is_lost: false };
                 STANDBY.lock().unwrap().get_or_insert(new).has_cut = true;
                 File::from(files.into_iter().next().unwrap()).write_all(b"vmm").unwrap();
                 Reply::Done
@@ -360,6 +360,11 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
                 Reply::Done
             }
             Request::Stop if name == "stubborn" => Reply::Done,
+            // Its last flush fails.
+            Request::Stop if name == "leaky" => {
+                STANDBY.lock().unwrap().iter_mut().for_each(|it| it.is_lost = true);
+                end(config, ExitReason::PowerOff)
+            }
             Request::Stop => end(config, ExitReason::PowerOff),
             Request::Kill => end(config, ExitReason::Killed),
             Request::TakeWritten { id } if name == WRITER => writer::take_written(&id),

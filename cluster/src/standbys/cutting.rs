@@ -30,13 +30,16 @@ pub(super) enum Writer {
     Vmm(Arc<Channel>, Disks),
     /// Nothing. The disks are open only during a cut, because the agent may replace or remove them.
     Nobody { period: u64, has_cut: bool },
+    /// The agent does not tell, until the log knows that a disk has lost writes.
+    Damaged,
 }
 
 impl Writer {
     /// Asks the agent. That closes an earlier channel.
     pub async fn open(context: &Context, record: &StandbyRecord) -> io::Result<(Self, Disks)> {
         let ids = disks_of(record);
-        let Opened { reply, mut files } = context.ask(StandbyRequest::Source { disks: ids.clone() }).await?;
+        let request = StandbyRequest::Source { disks: ids.clone(), knows_damage: record.knows_damage() };
+        let Opened { reply, mut files } = context.ask(request).await?;
         blocking(move || {
             let open = |file| disks::Opened::new(file).map(|disk| Arc::new(disk) as Arc<dyn Disk>);
             match reply {
@@ -54,6 +57,7 @@ impl Writer {
                         files.into_iter().map(|(_, file)| open(file)).collect::<io::Result<Disks>>()?;
                     Ok((Self::Vmm(Arc::new(Channel::new(socket, positions)?), disks.clone()), disks))
                 }
+                StandbyReply::Damaged => Ok((Self::Damaged, Vec::new())),
                 _ => Err(confused()),
             }
         })
@@ -63,15 +67,16 @@ impl Writer {
     pub fn channel(&self) -> Option<&Arc<Channel>> {
         match self {
             Self::Vmm(channel, _) => Some(channel),
-            Self::Nobody { .. } => None,
+            Self::Nobody { .. } | Self::Damaged => None,
         }
     }
 
     pub fn known(&self) -> Known {
         match *self {
             Self::Vmm(ref channel, _) => channel.known(),
+            Self::Damaged => Known { is_lost: true, ..Self::Nobody { period: 0, has_cut: false }.known() },
             Self::Nobody { period, has_cut } => {
-                let tracking = Tracking { period, has_cut, armed: None };
+                let tracking = Tracking { period, has_cut, armed: None, is_lost: false };
                 Known { tracking, oldest: None, is_lost: false, is_ending: false, is_broken: false }
             }
         }
@@ -161,7 +166,7 @@ impl Job {
         frame::write(&mut stream, Kind::Standby, 0, &serde_json::to_vec(&opening)?).await?;
         let disks = match &self.writer {
             Writer::Vmm(_, disks) => disks.clone(),
-            Writer::Nobody { .. } => self.still_resting().await?,
+            Writer::Nobody { .. } | Writer::Damaged => self.still_resting().await?,
         };
         let stop = CancellationToken::new();
         let (link, open) = (Link::new(stream, stop.clone()), stop.drop_guard());

@@ -56,6 +56,8 @@ struct Source {
     /// The last failure, if no success has followed, and when to try again.
     failure: Option<(String, Instant)>,
     pause: Duration,
+    /// Since when a VMM that may be armed cannot be reached, and the claim at that time.
+    blind: Option<(Instant, u64)>,
     wish: Option<Wish>,
     loan: Option<oneshot::Receiver<()>>,
 }
@@ -78,6 +80,7 @@ pub(crate) async fn run(context: Context, mut orders: Receiver<Order>) {
         proposal: None,
         failure: None,
         pause: RETRY.0,
+        blind: None,
         wish: None,
         loan: None,
     };
@@ -145,6 +148,7 @@ impl Source {
             self.close();
             (self.failure, self.pause) = (None, RETRY.0);
         }
+        self.blind.take_if(|_| order.vmm != self.order.vmm);
         self.order = order;
     }
 
@@ -205,7 +209,8 @@ impl Source {
     fn obstacle(&self) -> Option<&str> {
         let record = &self.order.record;
         let lacks_node = record.node.is_none().then_some("no node has a copy");
-        let is_lost = self.known().is_some_and(|known| known.is_lost).then_some("a disk has lost writes");
+        let is_lost = self.known().is_some_and(|known| known.is_lost) || record.is_last_good();
+        let is_lost = is_lost.then_some("a disk has lost writes");
         record.obstacle.as_deref().or(lacks_node).or(is_lost)
     }
 
@@ -258,6 +263,10 @@ impl Source {
             }
         };
         self.publish();
+        let blind = self.free_unreachable();
+        if self.known().is_some_and(|known| known.is_lost) && !self.order.record.knows_damage() {
+            self.propose(StandbyChange::Damaged);
+        }
         let mut wake = None;
         match step {
             Step::Behind => self.propose(StandbyChange::Behind { reason: self.reason() }),
@@ -273,7 +282,23 @@ impl Source {
             self.tell(Request::Slow(0)).await;
         }
         let due = self.begin_cut();
-        [wake, due, self.session.as_ref().map(|(_, until)| *until)].into_iter().flatten().min()
+        [wake, due, blind, self.session.as_ref().map(|(_, until)| *until)].into_iter().flatten().min()
+    }
+
+    /// Raises the claim once for a VMM without a channel, so that its agent disarms it. Returns when that is
+    /// due.
+    fn free_unreachable(&mut self) -> Option<Instant> {
+        let (now, claim) = (Instant::now(), self.order.record.claim);
+        if self.writer.is_some() || self.order.vmm.is_none() || self.loan.is_some() {
+            self.blind = None;
+            return None;
+        }
+        let (since, first) = *self.blind.get_or_insert((now, claim));
+        let due = Some(since + self.bound() / 2).filter(|_| claim == first)?;
+        if due <= now {
+            self.propose(StandbyChange::Behind { reason: self.reason() });
+        }
+        Some(due).filter(|due| *due > now)
     }
 
     fn facts(&self) -> Facts {
@@ -322,7 +347,7 @@ impl Source {
         self.context.standbys.note(record.id, |entry| {
             entry.is_tracked = is_tracked && self.loan.is_none();
             entry.oldest = known.and_then(|known| known.oldest);
-            entry.copy_at_ms = self.there.as_ref().map(|cut| cut.at_ms);
+            entry.copy_at_ms = self.there.as_ref().filter(|_| record.is_usable()).map(|cut| cut.at_ms);
         });
     }
 
@@ -338,7 +363,7 @@ impl Source {
         let disks = self.order.record.disks.iter().map(|disk| disk.disk).collect();
         let cut = self.there.clone().filter(is_tracked);
         wish.send(Loan { cut, channel: self.channel(), disks, _lasts: lasts }).ok();
-        (self.loan, self.job) = (Some(loan), None);
+        (self.loan, self.job, self.there) = (Some(loan), None, None);
     }
 
     /// Begins a job if one is due. Otherwise returns when to look again.

@@ -48,7 +48,7 @@ impl Channel {
     pub fn new(socket: OwnedFd, positions: Vec<usize>) -> io::Result<Self> {
         let socket = UnixDatagram::from(socket);
         socket.set_nonblocking(true)?;
-        let tracking = Tracking { period: 0, has_cut: false, armed: None };
+        let tracking = Tracking { period: 0, has_cut: false, armed: None, is_lost: false };
         let known = Known { tracking, oldest: None, is_lost: false, is_ending: false, is_broken: false };
         let (known, taker) = (Mutex::new(known), Arc::default());
         let channel = Self { socket, turn: Mutex::default(), known, taker, positions };
@@ -95,7 +95,7 @@ impl Channel {
                 Message::Ending => known.is_ending = true,
                 Message::Status(status) => {
                     let ago = |ms| now.checked_sub(Duration::from_millis(ms)).unwrap_or(now);
-                    (known.tracking, known.is_lost) = (status.tracking, status.is_lost);
+                    (known.tracking, known.is_lost) = (status.tracking, status.tracking.is_lost);
                     known.oldest = status.age_ms.map(ago);
                     return Ok(message);
                 }

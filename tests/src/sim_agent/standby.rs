@@ -38,7 +38,7 @@ impl Standbys {
         request: StandbyRequest,
     ) -> io::Result<(StandbyReply, Vec<OwnedFd>)> {
         match request {
-            StandbyRequest::Source { disks } => {
+            StandbyRequest::Source { disks, .. } => {
                 let own = plan.vms.iter().map(|vm| (vm.vm, vm.volume.size_bytes));
                 let sizes: BTreeMap<_, _> =
                     own.chain(plan.volumes.iter().map(|it| (it.id.untyped(), it.size_bytes))).collect();

@@ -88,7 +88,7 @@ impl Standby {
         self.close(poll);
         self.channel = Some(socket);
         if self.tracker.is_none() {
-            self.track(Some(Tracking { period, has_cut: false, armed: None }), slots);
+            self.track(Some(Tracking { period, has_cut: false, armed: None, is_lost: false }), slots);
         }
         Reply::Done
     }

@@ -21,7 +21,7 @@ use crate::snapshot::{Snapshot, kill};
 use crate::vm::possible;
 
 const SIZE: u64 = 1 << 20;
-const SETTLED: Tracking = Tracking { period: 7, has_cut: true, armed: None };
+const SETTLED: Tracking = Tracking { period: 7, has_cut: true, armed: None, is_lost: false };
 
 struct Channel(OwnedFd);
 
@@ -125,7 +125,10 @@ fn a_block_is_returned_until_a_cut_with_it_is_confirmed() {
     vm.write(1);
     let channel = Channel::open(&vm.guest);
     let first = channel.done(Request::Status);
-    assert_eq!((first.tracking, first.age_ms), (Tracking { period: 9, has_cut: false, armed: None }, None));
+    assert_eq!(
+        (first.tracking, first.age_ms),
+        (Tracking { period: 9, has_cut: false, armed: None, is_lost: false }, None)
+    );
     vm.write(3);
     assert_eq!((channel.next(), channel.cut()), (Some(Message::Written), vec![3]));
     vm.write(5);

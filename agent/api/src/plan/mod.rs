@@ -73,8 +73,8 @@ pub struct HostPlan {
     /// waits for one before it starts such VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leased: bool,
-    /// When the cluster was last restored, in milliseconds of Unix time; 0 if it never was. The agent only
-    /// stores it for [`Request::StoredPlan`](crate::Request::StoredPlan).
+    /// When the cluster was last restored, in milliseconds of Unix time; 0 if it never was. The agent
+    /// stores it for [`Request::StoredPlan`](crate::Request::StoredPlan), and with each standby copy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restored_at_ms: u64,
     /// The cluster may not know all that it needs, so no content or snapshot expires.

@@ -189,6 +189,9 @@ impl State {
             if let Some(record) = self.moving(id) {
                 return Err(MoveRefusal::Moving { name: name.clone(), id: record.id });
             }
+            if self.standby_of(id).is_some_and(|copy| copy.is_last_good()) {
+                return Err(MoveRefusal::Damaged(name.clone()));
+            }
         }
         let (mut running, mut size_mib) = (Vec::new(), 0_u64);
         for vm in &members.vms {

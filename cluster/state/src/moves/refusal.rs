@@ -36,6 +36,8 @@ pub enum MoveRefusal {
     FailedCopy { name: String, copy: String },
     #[error("the volume {volume:?} cannot move, because its node has failed to create it: {why}")]
     FailedVolume { volume: String, why: String },
+    #[error("a move of {0:?} would delete its standby copy, which is kept because its host has lost writes")]
+    Damaged(String),
     #[error("the VM {0:?} uses a folder of its host")]
     Shares(String),
     #[error("the VM {0:?} has devices of its host. Their state cannot be saved, so neither can its memory")]
@@ -106,6 +108,7 @@ impl MoveRefusal {
             Self::FailedCopy { copy: volume, .. } | Self::FailedVolume { volume, .. } => {
                 format!("remove it first: blixard volume rm {volume}")
             }
+            Self::Damaged(_) => "use the copy or give it up; inspect shows how in standby.reason".into(),
             Self::Shares(vm) => format!("stop {vm}, and remove its shares with blixard update"),
             Self::Devices(vm) => {
                 format!("stop it instead, or take a snapshot without memory: blixard snapshot {vm}")

@@ -49,13 +49,24 @@ impl State {
             (StandbyChange::Behind { reason }, false) | (StandbyChange::Unusable { reason }, true) => {
                 self.fall_behind(&mut record, short(reason));
             }
+            (StandbyChange::Emptied { reason }, _) => {
+                record.disks.iter_mut().for_each(|disk| disk.was_current = false);
+                self.fall_behind(&mut record, short(reason));
+            }
+            (StandbyChange::Damaged, false) => {
+                record.disks.iter_mut().for_each(|disk| disk.is_damaged = true);
+                self.fall_behind(&mut record, "a disk has lost writes; restart its VM".to_owned());
+            }
+            (StandbyChange::Current { .. }, _) if record.is_last_good() => {
+                return Err(StandbyRefusal::Changed.into());
+            }
             (StandbyChange::Current { cut }, false) if record.node.is_some() && record.obstacle.is_none() => {
                 if record.state != StandbyState::Current {
                     (record.state, record.since_ms, record.reason) =
                         (StandbyState::Current, self.now_ms, None);
                 }
                 record.cut = record.cut.max(*cut);
-                record.disks.iter_mut().for_each(|disk| disk.was_current = true);
+                record.disks.iter_mut().for_each(|disk| (disk.was_current, disk.is_damaged) = (true, false));
             }
             (StandbyChange::Promote, true) => {}
             (StandbyChange::Promote, false) => {

@@ -72,7 +72,7 @@ impl State {
     pub(super) fn check_standby_node(&self, record: &StandbyRecord, node: NodeId) -> Result<(), Refusal> {
         // Otherwise the present copy may be the last.
         let has_source = self.node(record.source).is_some_and(|source| source.works());
-        if !has_source || node == record.source || record.node == Some(node) {
+        if !has_source || record.is_last_good() || node == record.source || record.node == Some(node) {
             return Err(StandbyRefusal::Changed.into());
         }
         let merit = self.standby_merit(&self.view_without(record), record, node);
@@ -129,6 +129,7 @@ impl State {
         };
         // After a restore, a host may have the newest data in a copy.
         !is_leaving
+            && !record.is_last_good()
             && !self.awaits_operator()
             && (is_absent || is_full || node.offer.drain_grace_ms.is_some() || is_forbidden())
     }

@@ -44,6 +44,9 @@ pub enum StandbyChange {
         /// Why, for people.
         reason: String,
     },
+    /// From the source: its host has lost writes to the disks. Raises the claim. A copy that has been current
+    /// then stays as it is, until a user turns it off, replaces the disks or promotes it.
+    Damaged,
     /// From the source: its VMM is armed with this claim, or none runs. When the source is lost, the state
     /// begins the promotion of a current copy by itself.
     Current {
@@ -60,7 +63,13 @@ pub enum StandbyChange {
         /// Its instant, in milliseconds of Unix time.
         at_ms: u64,
     },
-    /// From the same node: that has failed. The copy is behind, and the group waits for its host.
+    /// From the node of the copy: it has no complete cut any more. The copy is behind, and not usable.
+    Emptied {
+        /// Why, for people.
+        reason: String,
+    },
+    /// From the node of a copy that is being promoted: that has failed. The copy is behind, and the group
+    /// waits for its host.
     Unusable {
         /// Why, for people.
         reason: String,
@@ -74,9 +83,11 @@ impl StandbyCommand {
         match change {
             StandbyChange::Assign { .. } => "assign_standby",
             StandbyChange::Behind { .. } => "standby_behind",
+            StandbyChange::Damaged => "standby_damaged",
             StandbyChange::Current { .. } => "standby_current",
             StandbyChange::Promote => "promote_standby",
             StandbyChange::Recovered { .. } => "standby_recovered",
+            StandbyChange::Emptied { .. } => "standby_emptied",
             StandbyChange::Unusable { .. } => "standby_unusable",
         }
     }

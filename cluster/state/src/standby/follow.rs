@@ -15,6 +15,9 @@ use super::{Bound, CopiedDisk, Member, StandbyRecord, StandbyState};
 use crate::{NodeId, NodeStatus, State, VmRecord, VolumeRecord};
 
 const COPYING: &str = "it is being copied";
+const DAMAGED: &str = "the host of its disks has lost writes to them, so the copy is kept as it is. To use the \
+    copy, shut that host down and run `blixard start --from-standby`. To go on with the disks, set `--standby \
+    off`, and then the bound again";
 
 /// What the present command has changed.
 #[derive(Debug, Clone, Default)]
@@ -148,6 +151,7 @@ impl State {
             size_mib,
             was_current: false,
             reuses_disk: false,
+            is_damaged: false,
         };
         let member = |vm: &&VmRecord| Member { id: vm.id, epoch: vm.epoch, start: vm.planned_start() };
         let vm = group.active().next();
@@ -219,6 +223,7 @@ impl State {
                 Some(known) => {
                     (disk.copy, disk.reuses_disk) = (known.copy, known.reuses_disk);
                     disk.was_current = known.was_current && fits;
+                    disk.is_damaged = known.is_damaged;
                 }
                 None => disk.copy = self.new_standby_id(),
             }
@@ -286,7 +291,7 @@ impl State {
 
     pub(super) fn fall_behind(&mut self, record: &mut StandbyRecord, reason: String) {
         self.enter_state(record, StandbyState::Behind);
-        record.reason = Some(reason);
+        record.reason = Some(if record.is_last_good() { DAMAGED.to_owned() } else { reason });
     }
 
     /// Raises the claim. It follows the plans of the source, which rise even across a restore of the cluster.

@@ -103,6 +103,9 @@ pub struct CopiedDisk {
     /// The disk has moved away from the node of the copy, which begins with what it has left there.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reuses_disk: bool,
+    /// Its host has lost writes to the group since the copy was last current.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
 }
 
 /// The bound that a volume has of its own.
@@ -140,6 +143,16 @@ impl StandbyRecord {
     /// Whether the copy has all disks at one instant, as far as the log knows.
     pub fn is_usable(&self) -> bool {
         self.node.is_some() && !self.disks.is_empty() && self.disks.iter().all(|disk| disk.was_current)
+    }
+
+    /// Whether the copy may be the last good state of a disk. Only a user may then give it up or change it.
+    pub fn is_last_good(&self) -> bool {
+        self.disks.iter().any(|disk| disk.is_damaged && disk.was_current)
+    }
+
+    /// Whether [`StandbyChange::Damaged`] would change nothing.
+    pub fn knows_damage(&self) -> bool {
+        self.disks.iter().all(|disk| disk.is_damaged)
     }
 
     /// The size of the copy in MiB.

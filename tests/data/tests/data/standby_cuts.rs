@@ -19,6 +19,7 @@ pub const ALL: &[Case] = &[
     case!(3, a_move_that_fails_leaves_a_vm_with_a_new_copy).long(),
     case!(3, a_copy_that_its_host_has_lost_is_made_again_while_the_vm_is_idle).long(),
     case!(3, a_vm_whose_group_cannot_be_opened_goes_on_writing).long(),
+    case!(3, a_disk_that_has_lost_writes_reaches_its_copy_only_after_a_word).long(),
     case!(3, idle_vms_cause_no_cuts_and_no_entries).long(),
 ];
 
@@ -190,6 +191,27 @@ fn a_dead_standby_stalls_nothing_and_its_copy_is_not_used_without_a_word(c: &Clu
     until_runs_on(&user, copy);
     user.has("db", "/data/word", "-");
     assert!((1..last.number).contains(&read_ledger(&files(&user)).number));
+}
+
+fn a_disk_that_has_lost_writes_reaches_its_copy_only_after_a_word(c: &Cluster) {
+    let damage = |word: &str| {
+        // The guest writes nothing more, so only the exit record tells of the loss.
+        c.good("blixard exec db lose; blixard stop db");
+        until("the copy is kept", || standby(c)["reason"].to_string().contains("--from-standby"));
+        c.good("blixard start db");
+        c.until(format!("blixard exec db put /data/word {word} + sync"));
+        stays(3, "the copy is kept", || standby(c)["reason"].to_string().contains("--standby off"));
+    };
+    run_db(c);
+    damage("accepted");
+    c.good(format!("blixard update db --standby off; blixard update db --standby {}s", BOUND_MS / 1000));
+    let user = c.on(until_current(c));
+    damage("damaged");
+    assert!(c.quietly("blixard migrate db 2>&1").out.contains("has lost writes"));
+    c.power_off(&[3]);
+    user.until("blixard start --from-standby --yes db");
+    until("db runs elsewhere", || user.host_of("db") != 3 && user.vm("db")["phase"] == "running");
+    user.has("db", "/data/word", "accepted");
 }
 
 fn a_copy_outlasts_restarts_of_all_services_and_of_its_host(c: &Cluster) {

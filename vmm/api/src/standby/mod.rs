@@ -49,6 +49,8 @@ pub struct Tracking {
     pub has_cut: bool,
     /// Absent: it is disarmed.
     pub armed: Option<Armed>,
+    /// See [`Refusal::Lost`].
+    pub is_lost: bool,
 }
 
 /// A request on the channel. The reply is [`Message::Status`] or [`Message::Refused`], except for `Take`.
@@ -120,8 +122,6 @@ pub struct Status {
     pub age_ms: Option<u64>,
     /// Bytes that [`Request::Take`] has yet to return.
     pub untaken_bytes: u64,
-    /// See [`Refusal::Lost`].
-    pub is_lost: bool,
     /// The size of each writable disk in bytes, in the order of the configuration. The sizes of a cut are
     /// those in the reply to its hold.
     pub sizes: Vec<u64>,

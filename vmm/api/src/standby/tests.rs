@@ -8,7 +8,7 @@ const BOUND: Armed = Armed { claim: 5, bound_ms: 3 };
 const BLOCKS: usize = 6;
 
 fn armed() -> Tracker {
-    Tracker::new(Tracking { period: 1, has_cut: true, armed: Some(BOUND) }, vec![1 << 30; 2])
+    Tracker::new(Tracking { period: 1, has_cut: true, armed: Some(BOUND), is_lost: false }, vec![1 << 30; 2])
 }
 
 fn is_done(message: Option<Message>) -> bool {
@@ -84,7 +84,8 @@ fn only_a_higher_claim_disarms_and_only_a_copy_within_the_bound_arms() {
     assert_eq!(tracker.ask(Request::Arm(BOUND), 5000), Some(Message::Refused(Refusal::Behind)));
     assert!(is_done(tracker.ask(Request::Arm(Armed { claim: 6, bound_ms: 9 }), 5000)));
     assert!(!is_done(tracker.ask(Request::Arm(Armed { claim: 5, bound_ms: 9 }), 5000)));
-    let unknown = Tracker::new(Tracking { period: 1, has_cut: false, armed: Some(BOUND) }, vec![]);
+    let unknown =
+        Tracker::new(Tracking { period: 1, has_cut: false, armed: Some(BOUND), is_lost: false }, vec![]);
     assert!(unknown.is_late(0));
 }
 
@@ -99,11 +100,13 @@ fn a_hold_whose_writes_do_not_finish_is_refused_and_lost_writes_end_all_cuts() {
     tracker.lose();
     assert_eq!(tracker.ask(Request::Release, 50_000), Some(Message::Refused(Refusal::Lost)));
     assert!(tracker.may_write(50_000) && !tracker.last().has_cut);
+    assert!(tracker.tracking().is_lost && tracker.last().is_lost);
 }
 
 #[test]
 fn a_slowed_guest_writes_at_the_rate_until_the_client_leaves() {
-    let mut tracker = Tracker::new(Tracking { period: 1, has_cut: true, armed: None }, vec![1 << 30]);
+    let mut tracker =
+        Tracker::new(Tracking { period: 1, has_cut: true, armed: None, is_lost: false }, vec![1 << 30]);
     tracker.ask(Request::Slow(1000 * BLOCK_BYTES), 0);
     let mut writes = 0;
     for now in (0..1_000_000).step_by(100) {

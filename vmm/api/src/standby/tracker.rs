@@ -45,7 +45,6 @@ pub struct Tracker {
     /// When the writes so far are paid for at that rate.
     paid_at_us: u64,
     is_slowed: bool,
-    is_lost: bool,
 }
 
 impl Tracker {
@@ -63,7 +62,6 @@ impl Tracker {
             bytes_per_second: 0,
             paid_at_us: 0,
             is_slowed: false,
-            is_lost: false,
         }
     }
 
@@ -74,12 +72,12 @@ impl Tracker {
 
     /// Whether one more cut would make the copy equal to the disks.
     pub fn needs_cut(&self) -> bool {
-        self.tracking.has_cut && !self.is_lost && self.oldest_write_us.is_some()
+        self.tracking.has_cut && !self.tracking.is_lost && self.oldest_write_us.is_some()
     }
 
     /// What the next VMM may continue with, if nothing else writes to the disks.
     pub fn last(&self) -> Tracking {
-        let has_cut = self.tracking.has_cut && !self.is_lost && self.oldest_write_us.is_none();
+        let has_cut = self.tracking.has_cut && !self.tracking.is_lost && self.oldest_write_us.is_none();
         Tracking { has_cut, ..self.tracking }
     }
 
@@ -132,7 +130,7 @@ impl Tracker {
 
     /// A disk has lost writes.
     pub fn lose(&mut self) {
-        self.is_lost = true;
+        self.tracking.is_lost = true;
     }
 
     /// Whether [`Message::Written`] must be sent now.
@@ -185,7 +183,7 @@ impl Tracker {
             Request::Status => {}
             Request::Take => return Some(self.take()),
             Request::Rewind => self.rewind(),
-            Request::Hold(_) | Request::Release | Request::Arm(_) if self.is_lost => {
+            Request::Hold(_) | Request::Release | Request::Arm(_) if self.tracking.is_lost => {
                 self.stage = Stage::Passes;
                 return refused(Refusal::Lost);
             }
@@ -246,7 +244,6 @@ impl Tracker {
             tracking: self.tracking,
             age_ms: self.oldest_write_us.map(|at_us| now_us.saturating_sub(at_us) / 1000),
             untaken_bytes: self.untaken.count() * BLOCK_BYTES,
-            is_lost: self.is_lost,
             sizes: self.sizes.clone(),
         })
     }

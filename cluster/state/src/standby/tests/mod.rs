@@ -1,5 +1,6 @@
 //! Tests of standby copies. `rules` has examples, and `random` plays sequences from seeds.
 
+mod damage;
 mod random;
 mod rules;
 

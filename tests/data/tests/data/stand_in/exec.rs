@@ -49,6 +49,7 @@ fn execute(vm: &Vm, stream: &UnixStream, command: &[&str]) -> io::Result<()> {
             ["say", lines @ ..] => vm.say(&(lines.join("\n") + "\n")),
             ["count", path] => return send(stream, &SUCCESS).map(|()| vm.count(path)),
             ["sync"] => vm.flush(),
+            ["lose"] => vm.lose_writes(),
             ["exit", code] => {
                 send(stream, &SUCCESS)?;
                 vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));

@@ -73,6 +73,11 @@ impl Vm {
         *tracker = tracker.take().or_else(|| Some(Tracker::new(tracking?, self.sizes())));
     }
 
+    /// As after a flush that has failed.
+    pub(super) fn lose_writes(&self) {
+        self.standby.lock().unwrap().tracker.iter_mut().for_each(Tracker::lose);
+    }
+
     /// Waits until a write may begin.
     pub(super) fn admit(&self) -> MutexGuard<'_, Standby> {
         loop {
@@ -104,7 +109,7 @@ impl Vm {
     /// locks held.
     pub(super) fn ask_standby(&'static self, request: &control::Request, passed: &mut Vec<File>) -> bool {
         if let control::Request::OpenStandby { period } = *request {
-            self.track(Some(Tracking { period, has_cut: false, armed: None }));
+            self.track(Some(Tracking { period, has_cut: false, armed: None, is_lost: false }));
         }
         let mut standby = self.standby.lock().unwrap();
         match (request, &mut standby.tracker) {

@@ -15,7 +15,8 @@ use crate::virtio::small_files::SmallFiles;
 const SIZE: u64 = 1 << 20;
 
 fn track(disk: &mut Disk) -> Arc<Mutex<Tracker>> {
-    let tracking = Tracking { period: 1, has_cut: true, armed: Some(Armed { claim: 1, bound_ms: 1 }) };
+    let tracking =
+        Tracking { period: 1, has_cut: true, armed: Some(Armed { claim: 1, bound_ms: 1 }), is_lost: false };
     let tracker = Arc::new(Mutex::new(Tracker::new(tracking, vec![SIZE; 2])));
     disk.machine.device.track(Some(Tracked(Arc::clone(&tracker), 1)));
     tracker
