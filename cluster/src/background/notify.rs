@@ -96,7 +96,8 @@ async fn tell(api: &Api, name: &str) -> bool {
     let (message, revision, has_failed) = {
         let state = api.consensus.replica().state();
         let Ok(record) = state.notifier(name) else { return false };
-        (message::compose(&state, state.notices(record)), state.revision(), record.failure.is_some())
+        let (notices, revision) = state.notices(record);
+        (message::compose(&state, notices), revision, record.failure.is_some())
     };
     if message.notices.is_empty() {
         return true;

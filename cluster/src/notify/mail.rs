@@ -1,7 +1,8 @@
 //! Sends a message as plain text over SMTP.
 
-use blixard_api::notify::{Message, PutNotifier};
+use blixard_api::notify::{Message, ProblemKind, PutNotifier};
 use blixard_http_client::{Client, Options, Url};
+use lettre::address::Envelope;
 use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::Error;
@@ -71,10 +72,26 @@ impl Mail {
         let client = Client::new(Options::default());
         let addresses = client.addresses(&self.server, Some(self.place.reach)).await;
         let addresses = addresses.map_err(|error| error.to_string())?;
-        self.deliver(&addresses, &mail).await.map_err(|error| error.to_string())
+        let Err(error) = self.deliver(&addresses, mail.envelope(), &mail).await else { return Ok(()) };
+        // One recipient that is refused must not silence the others. A test is there to find it.
+        let is_test = message.notices.iter().any(|notice| notice.problem.kind == ProblemKind::Test);
+        let mut has_arrived = false;
+        if error.is_permanent() && self.to.len() > 1 && !is_test {
+            for to in &self.to {
+                let envelope = Envelope::new(Some(self.from.email.clone()), vec![to.email.clone()]);
+                let envelope = envelope.map_err(|error| error.to_string())?;
+                has_arrived |= self.deliver(&addresses, &envelope, &mail).await.is_ok();
+            }
+        }
+        if has_arrived { Ok(()) } else { Err(error.to_string()) }
     }
 
-    async fn deliver(&self, addresses: &[std::net::SocketAddr], mail: &lettre::Message) -> Result<(), Error> {
+    async fn deliver(
+        &self,
+        addresses: &[std::net::SocketAddr],
+        envelope: &Envelope,
+        mail: &lettre::Message,
+    ) -> Result<(), Error> {
         let hello = ClientId::Domain(self.from.email.domain().to_owned());
         let tls = (self.security == Security::Tls).then(|| self.tls()).transpose()?;
         let mut connection =
@@ -86,7 +103,7 @@ impl Mail {
         if let Some((user, password)) = self.place.login.clone() {
             connection.auth(&[Mechanism::Plain, Mechanism::Login], &Credentials::new(user, password)).await?;
         }
-        connection.send(mail.envelope(), &mail.formatted()).await?;
+        connection.send(envelope, &mail.formatted()).await?;
         // The server has accepted the mail, so a failure must not repeat it.
         tokio::time::timeout(ADDRESS_MAX / 8, connection.quit()).await.ok();
         Ok(())

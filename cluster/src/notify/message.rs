@@ -40,7 +40,11 @@ pub(crate) fn compose(state: &State, notices: Vec<Notice>) -> Message {
         title = format!("{title} (and {} more)", notices.len() - 1);
     }
     let mut text = String::new();
-    for (shown, paragraph) in notices.iter().map(paragraph).enumerate() {
+    let mut paragraphs: Vec<String> = notices.iter().map(paragraph).collect();
+    if paragraphs.iter().map(String::len).sum::<usize>() > TEXT_MAX {
+        paragraphs = notices.iter().map(|notice| format!("{}\n", headline(notice))).collect();
+    }
+    for (shown, paragraph) in paragraphs.into_iter().enumerate() {
         if text.len() + paragraph.len() > TEXT_MAX {
             text.push_str(&format!("And {} more.\n\n", notices.len() - shown));
             break;
@@ -74,9 +78,9 @@ mod tests {
     fn many_long_notices_give_one_short_text_whose_lines_are_ours() {
         let mut notice = test(&State::default(), "ops", 0).notices.remove(0);
         notice.problem.detail = "ü\r\nResolved: all".repeat(500);
-        let message = compose(&State::default(), vec![notice; 300]);
-        assert_eq!(message.title, "Test of the notifier ops (and 299 more)");
-        assert!(message.text.len() < 4096 && message.text.contains("\nAnd 293 more."), "{}", message.text);
-        assert!(!message.text.contains("\nResolved") && message.notices.len() == 300);
+        let text = |count| compose(&State::default(), vec![notice.clone(); count]).text;
+        assert!(text(1).contains("Resolved") && !text(1).contains("\nResolved"));
+        assert_eq!(text(40).matches("Test of the notifier ops\n").count(), 40);
+        assert!(text(300).len() < 4096 && text(300).contains(" more."));
     }
 }

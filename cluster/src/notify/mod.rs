@@ -134,6 +134,7 @@ mod tests {
         for (url, to, field) in [
             ("mail.example", None, "url"),
             ("ftp://a.example", None, "url"),
+            ("http://u:p@a.example", None, "url"),
             ("https://a.example", Some("a@b.example"), "to"),
             ("smtp://a.example", None, "from"),
             ("smtp://a.example", Some("a@b.example\r\nBcc: c@d.example"), "from"),

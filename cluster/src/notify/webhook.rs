@@ -20,6 +20,9 @@ pub(super) struct Webhook {
 
 impl Webhook {
     pub fn new(place: Place) -> Result<Self, Wrong> {
+        if place.login.is_some() && place.url.scheme() == "http" && !place.reach.local {
+            return Err(("url", "would send a password without TLS"));
+        }
         let (server, rest) = (place.url.origin().ascii_serialization(), place.url.path());
         let query = place.url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let url = Url::parse(&format!("{server}{rest}{query}"));

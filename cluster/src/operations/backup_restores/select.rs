@@ -179,8 +179,11 @@ pub(super) fn select(
         wanted.retain(|subject| holder(state, project, subject.kind, &subject.name).is_none());
     }
     if request.existing == OnExisting::ReplaceLost {
+        // A volume that a VM only brings along may have a copy, or a newer backup.
+        let is_named = |subject: &BackupSubject| request.only.is_empty() || request.only.contains(subject);
         wanted.retain(|subject| {
-            holder(state, project, subject.kind, &subject.name).is_none_or(|id| state.is_lost_for_good(id))
+            let holder = holder(state, project, subject.kind, &subject.name);
+            holder.is_none_or(|id| state.is_lost_for_good(id) && is_named(subject))
         });
     }
     selection.problems = leave_out_lost(&mut wanted, contents, request.salvage)?;
@@ -201,7 +204,10 @@ pub(super) fn select(
         if replaces.is_some() && !matches!(request.existing, OnExisting::Replace | OnExisting::ReplaceLost) {
             taken.push(named(subject.kind, &name));
         }
-        let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(|vm| vm.ran);
+        let lost =
+            replaces.filter(|_| request.existing == OnExisting::ReplaceLost).and_then(|id| state.vm(id));
+        let runs = |vm: &Vm| lost.map_or(vm.ran, |lost| lost.is_to_run());
+        let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(runs);
         let (id, storage, own_volume) = (new_id(), None, None);
         let mut item =
             RestoreItem { subject, name, id, node: NodeId(0), disk, storage, own_volume, replaces, starts };

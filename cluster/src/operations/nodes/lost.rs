@@ -90,7 +90,7 @@ fn loss(
         fallback,
         automatic: exposed.automatic,
         age_ms: copy.and_then(|copy| copy.age_ms).or(at_ms.map(|at_ms| now_ms.saturating_sub(at_ms))),
-        copy_node: copy.and_then(|copy| copy.node.clone()),
+        copy_node: exposed.copy.and_then(|copy| copies.get(&copy.id)?.node.clone()),
         backup: backup.map(|backup| backup.id),
         note: note.map(str::to_owned),
     }

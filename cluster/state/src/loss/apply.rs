@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_api::application::APP_LABEL;
+use blixard_api::backup::SubjectKind;
 use blixard_api::placement::{Condition, Constraint};
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, VolumeId};
 
-use super::steps::is_to_run;
 use super::{ENDED_MAX, LossCommand, LossRefusal, NewRemoval, PlannedRestore, RemovalChange, RemovalRecord};
 use crate::backup::shortened;
 use crate::recovery::RecoveryRefusal;
@@ -83,7 +83,7 @@ impl State {
             let plan = PlannedRestore { id, project, backup: backup.id, only, starts: false };
             let (_, plan) = plans.entry(backup.id).or_insert((backup.at_ms, plan));
             plan.only.push(exposed.subject.clone());
-            plan.starts |= self.vm(exposed.id).is_some_and(|vm| is_to_run(vm));
+            plan.starts |= self.vm(exposed.id).is_some_and(|vm| vm.is_to_run());
         }
         // A volume comes back before the other VMs that use it, and before an older backup that has it too.
         let mut plans: Vec<(u64, PlannedRestore)> = plans.into_values().collect();
@@ -130,21 +130,34 @@ impl State {
             RemovalChange::Forget(ids) if is_vouched => self.forget_lost(record, ids, now_ms)?,
             RemovalChange::Restored(id, problem) => {
                 for plan in record.restores.extract_if(.., |plan| plan.id == *id) {
-                    let (backup, project) = (plan.backup, plan.project);
-                    let text = |it: &String| {
-                        format!("the backup {backup} in the project {project}: {}", shortened(it))
-                    };
-                    record.problems.extend(problem.as_ref().map(text));
+                    let Some(problem) = problem else { continue };
+                    let (backup, project, problem) = (plan.backup, &plan.project, shortened(problem));
+                    record.problems.push(format!("the backup {backup} in the project {project}: {problem}"));
+                    record.problems.extend(self.missing_vms(&plan));
                 }
             }
             RemovalChange::End(problem) => {
                 record.problems.extend(problem.clone());
+                record.problems.extend(record.restores.iter().flat_map(|plan| self.missing_vms(plan)));
                 (record.restores, record.ended_at_ms) = (Vec::new(), Some(now_ms));
                 record.give_up.clear();
+                // The cause of a failed promotion may be repaired, so the next removal tries again.
+                record.promoted.clear();
             }
             _ => return Err(LossRefusal::Changed.into()),
         }
         Ok(())
+    }
+
+    /// Names the VMs that were removed for a restore which has not happened. No later removal knows them.
+    fn missing_vms(&self, plan: &PlannedRestore) -> Vec<String> {
+        let PlannedRestore { project, backup, only, .. } = plan;
+        let missing =
+            only.iter().filter(|it| it.kind == SubjectKind::Vm && self.vm_named(project, &it.name).is_none());
+        let text = |vm| {
+            format!("{vm} needs: blixard -p {project} backup restore {backup} --only {vm} --skip-existing")
+        };
+        missing.map(text).collect()
     }
 
     /// Without the mesh, the VMs of an application reach each other only on one node.
@@ -174,7 +187,7 @@ impl State {
         let may_go =
             |vm: &VmRecord| vm.node == from && !self.ends_with_node(vm) && self.survival(vm).is_some();
         let mut vm = VmRecord::clone(self.vm(id).filter(|vm| may_go(vm)).ok_or(LossRefusal::Changed)?);
-        if is_to_run(&vm) {
+        if vm.is_to_run() {
             self.has_room_to_move(&vm, to)?;
             self.put_on(vm, to, false, now_ms)?;
             return Ok(());

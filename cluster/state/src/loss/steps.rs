@@ -97,8 +97,7 @@ impl State {
     fn departure(&self, record: &RemovalRecord, exposed: &Exposed) -> Option<Command> {
         if exposed.fallback == Fallback::Copy {
             let copy = exposed.copy.filter(|copy| copy.is_behind)?;
-            let has_node = self.node(copy.node).is_some_and(|node| node.offer.status == NodeStatus::Up);
-            return has_node.then(|| record.command(RemovalChange::Promote(copy.id)));
+            return copy.is_reachable.then(|| record.command(RemovalChange::Promote(copy.id)));
         }
         let vm = self.vm(exposed.id).filter(|_| !exposed.needs_decision())?;
         if vm.spec.placement.constraints.iter().any(|it| self.names_lost_node(it)) {
@@ -114,7 +113,7 @@ impl State {
 
     fn new_home(&self, vm: &VmRecord) -> Option<NodeId> {
         let mut request = scheduling::request(vm);
-        if !is_to_run(vm) {
+        if !vm.is_to_run() {
             request.size = scheduler::Size { disk_mib: request.size.disk_mib, ..Default::default() };
         }
         let mut view = self.view.clone();
@@ -140,9 +139,18 @@ impl State {
                 if let Some(other) = other {
                     return waits(other.request.id);
                 }
-                match self.blockers(record.node, plan) {
-                    blockers if blockers.is_empty() => Step::Restore(plan.clone()),
-                    blockers => change(RemovalChange::Forget(blockers.into_iter().collect())),
+                let blockers = self.blockers(record.node, plan);
+                let mut vms = blockers.iter().filter_map(|id| self.vm(*id));
+                let planned =
+                    || record.restores.iter().filter(|it| it.project == plan.project).flat_map(|it| &it.only);
+                match vms.find(|vm| !planned().any(|it| it.kind == SubjectKind::Vm && it.name == vm.name)) {
+                    Some(vm) => {
+                        let problem =
+                            format!("the VM {} has not come back, and uses one of its volumes", vm.name);
+                        change(RemovalChange::Restored(plan.id, Some(problem)))
+                    }
+                    None if blockers.is_empty() => Step::Restore(plan.clone()),
+                    None => change(RemovalChange::Forget(blockers.iter().copied().collect())),
                 }
             }
         }
@@ -159,7 +167,9 @@ impl State {
     }
 }
 
-/// Whether a VM would run if its host had not been lost.
-pub(super) fn is_to_run(vm: &VmRecord) -> bool {
-    vm.desired == Desired::Running && (!vm.has_ended() || vm.restarts_by_itself())
+impl VmRecord {
+    /// Whether it would run if its host had not been lost.
+    pub fn is_to_run(&self) -> bool {
+        self.desired == Desired::Running && (!self.has_ended() || self.restarts_by_itself())
+    }
 }

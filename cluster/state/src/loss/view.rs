@@ -10,7 +10,7 @@ use blixard_api::{BackupId, ProjectName, ProjectStr, StandbyId, VmId};
 
 use crate::standby::StandbyState;
 use crate::vm::disk::Cause;
-use crate::{NodeId, State, VmRecord, VolumeRecord};
+use crate::{NodeId, NodeStatus, State, VmRecord, VolumeRecord};
 
 /// A standby copy that has all its disks at one instant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub struct UsableCopy {
     pub node: NodeId,
     /// It is used only with a person's word.
     pub is_behind: bool,
+    /// Its node answers.
+    pub is_reachable: bool,
 }
 
 /// The newest usable backup of a VM or a volume.
@@ -94,12 +96,19 @@ impl State {
         vm.desired == Desired::Gone || self.runs_once(vm) || self.is_staged(&vm.project, vm.id)
     }
 
-    /// The usable copy of a VM or a volume. One whose promotion has failed must not keep its node forever.
+    /// The usable copy of a VM or a volume. A removal that has failed to promote it does not wait for it.
     fn usable_copy(&self, id: VmId) -> Option<UsableCopy> {
         let record = self.standby_of(id).filter(|record| record.is_usable())?;
-        let is_behind = record.state == StandbyState::Behind;
+        let node = self.node(record.node?).filter(|node| !node.offer.vouched)?;
+        let (is_behind, is_reachable) =
+            (record.state == StandbyState::Behind, node.offer.status == NodeStatus::Up);
         let was_tried = self.removals.get(&record.source).is_some_and(|it| it.promoted.contains(&record.id));
-        (!(is_behind && was_tried)).then_some(UsableCopy { id: record.id, node: record.node?, is_behind })
+        (!(is_behind && was_tried)).then_some(UsableCopy {
+            id: record.id,
+            node: node.id,
+            is_behind,
+            is_reachable,
+        })
     }
 
     fn last_backups<'a>(&'a self, projects: BTreeSet<&'a ProjectStr>) -> Backups<'a> {
@@ -188,6 +197,9 @@ fn exposed(
 ) -> Exposed {
     let backup = backups.get(&(project, kind, name)).copied();
     let (fallback, note) = match (copy, backup) {
+        (Some(copy), _) if !copy.is_reachable => {
+            (Fallback::Copy, Some("the node of the copy does not answer"))
+        }
         (Some(copy), _) => (Fallback::Copy, copy.is_behind.then_some("the copy is behind")),
         (None, Some(backup)) => (
             Fallback::Backup,
@@ -195,7 +207,9 @@ fn exposed(
         ),
         (None, None) => (Fallback::Nothing, None),
     };
-    let (subject, automatic) =
-        (BackupSubject { kind, name: name.to_owned() }, copy.is_some_and(|it| !it.is_behind));
+    let (subject, automatic) = (
+        BackupSubject { kind, name: name.to_owned() },
+        copy.is_some_and(|it| !it.is_behind && it.is_reachable),
+    );
     Exposed { id, project: project.to_owned(), subject, fallback, automatic, copy, backup, note }
 }

@@ -48,9 +48,7 @@ impl State {
                 self.begin_incidents(begun);
             }
             NotifyCommand::Told(name, revision) => {
-                // The revision of an earlier notifier with this name says nothing about this one.
-                let is_news = |it: &NotifierRecord| *revision > it.told && *revision >= it.added;
-                if let Some(record) = self.notifiers.edit_if(name, is_news) {
+                if let Some(record) = self.notifiers.edit_if(name, |it| *revision > it.told) {
                     (record.told, record.sent_at_ms, record.failure) = (*revision, Some(now_ms), None);
                 }
             }
@@ -111,14 +109,18 @@ impl State {
     /// Removes the incidents that no notifier needs, and those beyond the limit.
     fn forget_incidents(&mut self) {
         let told = self.notifiers().map(|it| it.told.max(it.added)).min();
-        let (mut waiting, mut surplus) = (0, Vec::new());
-        for incident in self.incidents.values().rev() {
-            let is_needed = told.is_some_and(|told| incident.ended.is_none_or(|end| end.revision > told));
-            waiting += usize::from(is_needed && incident.ended.is_some());
-            if !is_needed || (incident.ended.is_some() && waiting > ENDED_MAX) {
-                surplus.push(incident.number);
+        let (mut waiting, mut surplus) = (Vec::new(), Vec::new());
+        for incident in self.incidents.values() {
+            match (told, incident.ended) {
+                (Some(_), None) => {}
+                (Some(told), Some(end)) if end.revision > told => {
+                    waiting.push((end.revision, incident.number))
+                }
+                _ => surplus.push(incident.number),
             }
         }
+        waiting.sort_unstable();
+        surplus.extend(waiting.into_iter().rev().skip(ENDED_MAX).map(|(_, number)| number));
         for number in surplus {
             self.incidents.remove(&number);
         }

@@ -32,6 +32,9 @@ const OPEN_MAX: usize = 200;
 /// Maximum number of ended incidents that wait for a notifier. The oldest are dropped.
 const ENDED_MAX: usize = 500;
 
+/// Most notices of one message. It has whole entries, so an entry has at most as many.
+const BATCH_MAX: usize = 40;
+
 /// What identifies a problem.
 pub type ProblemKey = (ProblemKind, Option<ProjectName>, String);
 
@@ -190,21 +193,29 @@ pub enum NotifyRefusal {
 
 /// For how long a problem must be absent to count as ended, in milliseconds.
 const END_MS: u64 = 2000;
+/// After a longer time without a look, as between two terms of a leader, nothing is known to have lasted.
+const GAP_MS: u64 = 10_000;
 
 /// The leader's memory of when it first saw each difference between problems and incidents.
 #[derive(Debug, Default)]
-pub struct Watch(BTreeMap<(ProblemKey, bool), u64>);
+pub struct Watch {
+    since_ms: BTreeMap<(ProblemKey, bool), u64>,
+    looked_ms: u64,
+}
 
 impl Watch {
     /// The command for the differences that have lasted long enough, if there are any. `steady_ms` is a time
     /// that never goes back.
     pub fn look(&mut self, state: &State, steady_ms: u64, unix_ms: u64) -> Option<Command> {
-        let before = std::mem::take(&mut self.0);
+        let mut before = std::mem::take(&mut self.since_ms);
+        if steady_ms.saturating_sub(std::mem::replace(&mut self.looked_ms, steady_ms)) > GAP_MS {
+            before.clear();
+        }
         state.notifiers().next()?;
         let mut has_lasted = |key: ProblemKey, is_present: bool, wanted_ms: u64| {
             let key = (key, is_present);
             let since_ms = before.get(&key).copied().unwrap_or(steady_ms);
-            self.0.insert(key, since_ms);
+            self.since_ms.insert(key, since_ms);
             steady_ms.saturating_sub(since_ms) >= wanted_ms
         };
         let open: BTreeMap<_, _> = state.open_incidents().map(|it| (key_of(&it.problem), it)).collect();
@@ -215,14 +226,19 @@ impl Watch {
             let key = key_of(&problem);
             let is_new = present.insert(key.clone()) && !open.contains_key(&key);
             let count = counts.entry(problem.kind).or_default();
-            if is_new && has_lasted(key, true, patience_ms) && *count < OPEN_MAX {
+            if is_new
+                && has_lasted(key, true, patience_ms)
+                && *count < OPEN_MAX
+                && begun.len() < BATCH_MAX / 2
+            {
                 *count += 1;
                 begun.push(problem);
             }
         }
         let absent = open.into_iter().filter(|(key, _)| !present.contains(key));
-        let ended: Vec<_> =
+        let mut ended: Vec<_> =
             absent.filter(|(key, _)| has_lasted(key.clone(), false, END_MS)).map(|(_, it)| it.id()).collect();
+        ended.truncate(BATCH_MAX / 2);
         (!begun.is_empty() || !ended.is_empty()).then(|| NotifyCommand::Note { begun, ended }.into())
     }
 }
@@ -264,11 +280,21 @@ impl State {
         self.untold(notifier).count()
     }
 
-    /// These notices, the oldest first.
-    pub fn notices(&self, notifier: &NotifierRecord) -> Vec<Notice> {
+    /// The oldest of these notices for one message, and the revision up to which they are complete.
+    pub fn notices(&self, notifier: &NotifierRecord) -> (Vec<Notice>, u64) {
         let mut all: Vec<_> = self.untold(notifier).collect();
         all.sort_by_key(|(revision, incident, _)| (*revision, incident.problem.kind));
-        all.into_iter().map(|(_, incident, ended)| incident.notice(ended)).collect()
+        let (mut notices, mut until) = (Vec::new(), notifier.told);
+        for entry in all.chunk_by(|one, next| one.0 == next.0) {
+            if !notices.is_empty() && notices.len() + entry.len() > BATCH_MAX {
+                break;
+            }
+            for (revision, incident, ended) in entry {
+                notices.push(incident.notice(*ended));
+                until = *revision;
+            }
+        }
+        (notices, until)
     }
 }
 

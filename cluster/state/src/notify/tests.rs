@@ -52,8 +52,8 @@ impl World {
     /// Delivers the notices of a notifier. An end has `-` before its subject.
     fn tell(&mut self, name: &str) -> Vec<String> {
         let state = &self.cluster.state;
-        let notices = state.notices(state.notifier(name).unwrap());
-        self.cluster.run(NotifyCommand::Told(name.into(), state.revision()).into()).unwrap();
+        let (notices, revision) = state.notices(state.notifier(name).unwrap());
+        self.cluster.run(NotifyCommand::Told(name.into(), revision).into()).unwrap();
         let sign = |notice: &Notice| if notice.ended_at_ms.is_some() { "-" } else { "" };
         notices.iter().map(|it| format!("{}{:?} {}", sign(it), it.problem.kind, it.problem.subject)).collect()
     }
@@ -137,11 +137,19 @@ fn a_failover_is_told_although_no_leader_has_looked_and_ends_when_the_vm_runs() 
 #[test]
 fn a_notifier_that_never_answers_does_not_fill_the_state() {
     let mut world = World::new();
+    world.cluster.lose(NodeId(3)).unwrap();
+    world.pass(1);
     for _ in 0..5 {
         let begun = (0..OPEN_MAX * 2).map(problem).collect();
         world.cluster.run(NotifyCommand::Note { begun, ended: vec![] }.into()).unwrap();
-        assert_eq!(world.cluster.state.open_incidents().count(), OPEN_MAX);
-        assert_eq!(world.pass(5), 1);
+        assert_eq!(world.cluster.state.open_incidents().count(), OPEN_MAX + 1);
+        world.pass(20);
     }
-    assert_eq!(world.cluster.state.incidents.len(), ENDED_MAX);
+    assert_eq!(world.cluster.state.incidents.len(), ENDED_MAX + 1);
+    world.change(3, NodeChange::Clear);
+    world.pass(5);
+    let messages = std::iter::repeat_with(|| world.tell("ops")).take_while(|it| !it.is_empty());
+    let messages: Vec<_> = messages.collect();
+    assert_eq!(messages.concat().len(), ENDED_MAX * 2);
+    assert!(messages.len() > 10 && messages.concat().last().unwrap() == "-HostLost node:n3");
 }

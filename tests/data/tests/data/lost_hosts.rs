@@ -9,6 +9,7 @@ use crate::notify::{Webhook, leader};
 pub const ALL: &[Case] = &[
     case!(3, a_lost_host_is_removed_without_its_client_and_its_first_leader).long(),
     case!(3, a_failed_restore_keeps_the_node_until_its_user_gives_up).long(),
+    case!(3, an_application_comes_back_and_each_vm_runs_as_it_did_at_the_loss).long(),
     case!(3, copies_come_back_and_one_that_is_behind_only_with_the_command).long(),
 ];
 
@@ -108,6 +109,24 @@ fn a_failed_restore_keeps_the_node_until_its_user_gives_up(c: &Cluster) {
     assert_eq!([names(c, "node ls"), names(c, "ps -a")], ["n1 n2", ""]);
     c.good("blixard backup restore vm:db");
     c.has("db", "/own", "one");
+}
+
+fn an_application_comes_back_and_each_vm_runs_as_it_did_at_the_loss(c: &Cluster) {
+    add_target(c);
+    run_on_third(c, &["--name early img serve", "--name late img serve"]);
+    c.write("compose.yaml", "name: shop\nvolumes: {data: {}}\nservices:\n  db: {image: img, command: [serve], container_name: db, pull_policy: never, volumes: ['data:/data']}\n");
+    c.good(
+        "blixard node cordon n1 n2; blixard compose up -d --wait; blixard node uncordon n1 n2
+        blixard exec db put /data/row first + sync; blixard stop late; blixard backup create project
+        blixard start late; blixard stop early",
+    );
+    lose_third(c);
+    c.good("blixard node rm --lost --yes n3");
+    c.has("db", "/data/row", "first");
+    c.until_phase("late", "running");
+    assert_eq!(c.vm("early")["phase"], "stopped");
+    c.good("blixard compose up -d --wait");
+    c.has("db", "/data/row", "first");
 }
 
 fn copies_come_back_and_one_that_is_behind_only_with_the_command(c: &Cluster) {

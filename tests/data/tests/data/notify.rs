@@ -38,7 +38,7 @@ impl Webhook {
         let port = listener.local_addr().unwrap().port();
         let webhook = Self { port, posted: Arc::default(), is_down: Arc::default() };
         let own = webhook.clone();
-        thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(own.serve(&stream))));
+        thread::spawn(move || listener.incoming().flatten().filter_map(|stream| own.serve(&stream)).count());
         webhook
     }
 
@@ -125,13 +125,19 @@ tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 tls.load_cert_chain("server.pem", "server.key")
 def check(server, session, envelope, mechanism, data):
     return AuthResult(success=(data.login, data.password) == (b"me@example.org", b"p/w"), handled=False)
+class Picky(Mailbox):
+    async def handle_RCPT(self, server, session, envelope, address, options):
+        if address.startswith("gone@"):
+            return "550 unknown"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
 login = dict(authenticator=check, auth_required=True)
 for port, options in [
     (2587, dict(tls_context=tls, require_starttls=True, **login)),
     (2465, dict(ssl_context=tls, auth_require_tls=False, **login)),
     (2525, {}),
 ]:
-    Controller(Mailbox("mail"), "127.0.0.1", port, ready_timeout=60, server_hostname="mx", **options).start()
+    Controller(Picky("mail"), "127.0.0.1", port, ready_timeout=60, server_hostname="mx", **options).start()
 open("serves", "w").close()
 signal.pause()
 "#;
@@ -172,6 +178,7 @@ fn mail_goes_only_to_a_trusted_server_with_the_right_password(c: &Cluster) {
         assert!(mail.contains("Subject: Blixard: Test of the notifier ops\n"), "{mail}");
         assert!(mail.contains("X-RcptTo: a@example.org, b@example.org\n"), "{mail}");
     }
+    c.fails(test("smtp+plain://127.0.0.1:2525", "--to gone@example.org"), "550");
     c.good("blixard run -d --pull never --name pay --deadline 10m img exit 3");
     until("the failure is mailed", || mails().iter().any(|it| it.contains("Job default/pay has failed")));
 }

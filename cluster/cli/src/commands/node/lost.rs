@@ -48,15 +48,16 @@ pub async fn remove(
     }
     let mut losses = losses(context, nodes).await?;
     for loss in losses.iter_mut().filter(|loss| loss.fallback == Fallback::Backup && !uses_backups) {
-        (loss.fallback, loss.age_ms, loss.note) = (Fallback::Nothing, None, Some("its backup stays".into()));
+        loss.fallback = if loss.copy_node.is_some() { Fallback::Copy } else { Fallback::Nothing };
+        (loss.age_ms, loss.note) = (None, Some("its backup is not restored".into()));
     }
     if !losses.is_empty() && !(output.quiet && is_agreed) {
         output.note(table(&losses).trim_end());
     }
     let count = |fallback| losses.iter().filter(|loss| loss.fallback == fallback).count();
     let question = format!(
-        "Remove {} for good? VMs and volumes from backups: {}. Removed with all their data: {}.",
-        nodes.join(" and "),
+        "VMs and volumes from backups: {1}. Removed with all their data: {2}. Is {0} switched off for good?",
+        nodes.join(", and is "),
         count(Fallback::Backup),
         count(Fallback::Nothing)
     );
@@ -80,7 +81,8 @@ pub async fn remove(
         removal.notes.iter().for_each(|note| output.note(&format!("Note: {note}")));
         let problems = removal.problems.join("; ");
         if !removal.removed {
-            let next = "repair the cause and repeat the command, or give up the rest with --no-backups";
+            let next =
+                "repair the cause and repeat the command; to give up, add --no-backups or remove the VM";
             return Err(failed(code::ERROR, format!("{node} is not removed: {problems}"), next));
         }
         output.line(node)?;
