@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::StandbyId;
+use blixard_api::{StandbyId, VmId};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -29,11 +29,31 @@ struct Sent {
 
 /// The task of a group on its standby.
 struct Kept {
+    cause: Cause,
+    task: AbortHandle,
+}
+
+/// That task begins again when any of this changes.
+#[derive(PartialEq, Eq)]
+struct Cause {
     /// The claim of the promotion that it carries out.
     promotes: Option<u64>,
-    /// After a restart, the state may learn only later that the copy is usable.
     is_usable: bool,
-    task: AbortHandle,
+    /// Each copy, and its size in the agent's report. An agent makes a lost copy again.
+    copies: Vec<(VmId, Option<u64>)>,
+    agent: Option<u64>,
+}
+
+impl Cause {
+    fn of(record: &StandbyRecord, seen: Option<&Seen>) -> Self {
+        let size = |copy| Some(seen?.report.copies.get(&copy)?.size_bytes);
+        Self {
+            promotes: (record.state == StandbyState::Promoting).then_some(record.claim),
+            is_usable: record.is_usable(),
+            copies: record.disks.iter().map(|disk| (disk.copy, size(disk.copy))).collect(),
+            agent: seen.map(|seen| seen.report.agent_instance),
+        }
+    }
 }
 
 impl Drop for Kept {
@@ -81,26 +101,18 @@ pub(crate) async fn follow(api: Shared, stop: CancellationToken) {
                 .get(id)
                 .is_some_and(|new| new.source == here && is_same_copy(&task.orders.borrow().record, new))
         });
-        let promotes =
-            |record: &StandbyRecord| (record.state == StandbyState::Promoting).then_some(record.claim);
-        kept.retain(|id, task| {
-            records
-                .get(id)
-                .is_some_and(|it| (promotes(it), it.is_usable()) == (task.promotes, task.is_usable))
-        });
-        api.standbys.retain(|id| records.contains_key(&id));
         let seen = api.local.host().seen;
+        kept.retain(|id, task| records.get(id).is_some_and(|it| Cause::of(it, seen.as_ref()) == task.cause));
+        api.standbys.retain(|id| records.contains_key(&id));
         for (id, record) in &records {
             if record.source != here {
                 kept.entry(*id).or_insert_with(|| {
-                    let (promotes, context, record) = (promotes(record), context.clone(), Arc::clone(record));
-                    let is_usable = record.is_usable();
-                    let task = match promotes {
-                        Some(_) => tasks.spawn(context.promote(record)),
-                        None if is_usable => tasks.spawn(context.inspect(record)),
-                        None => tasks.spawn(async {}),
+                    let cause = Cause::of(record, seen.as_ref());
+                    let task = match cause.promotes {
+                        Some(_) => tasks.spawn(context.clone().promote(Arc::clone(record))),
+                        None => tasks.spawn(context.clone().inspect(*id)),
                     };
-                    Kept { promotes, is_usable, task }
+                    Kept { cause, task }
                 });
                 continue;
             }
@@ -117,15 +129,15 @@ pub(crate) async fn follow(api: Shared, stop: CancellationToken) {
         }
         drop((seen, records));
         while tasks.try_join_next().is_some() {}
-        let has_sources = !sent.is_empty();
+        let has_groups = !sent.is_empty() || !kept.is_empty();
         let changed = async {
-            if has_sources {
+            if has_groups {
                 tokio::time::sleep(LOOK_PAUSE).await;
             }
             tokio::select! {
                 biased;
                 changed = revisions.changed() => changed,
-                changed = hosts.changed(), if has_sources => changed,
+                changed = hosts.changed(), if has_groups => changed,
             }
         };
         if stop.run_until_cancelled(changed).await != Some(Ok(())) {

@@ -9,7 +9,7 @@ use blixard_agent_api::standby::{Opened, StandbyReply, StandbyRequest};
 use blixard_agent_api::{AgentError, ProblemKind};
 use blixard_api::{MoveId, StandbyId, VmId};
 use blixard_standby::{Cut, Disk, Journal, Link as _, Receiver, last_cut};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::link::{Link, Opening, copies_of};
@@ -21,6 +21,9 @@ use crate::state::standby::{StandbyChange, StandbyRecord, StandbyState};
 
 /// Longest wait until this node has the source's revision.
 const KNOW_MAX: Duration = Duration::from_secs(10);
+/// How long a promotion tries again after errors, such as a pool that is full.
+const RECOVER_MAX: Duration = Duration::from_secs(600);
+const LOST: &str = "the standby has lost its copy";
 
 /// The right to write to some copies.
 pub(crate) struct Turn {
@@ -133,34 +136,51 @@ impl Context {
         }
     }
 
-    /// Finds the time of a copy that an earlier process has received.
-    pub(crate) async fn inspect(self, record: Arc<StandbyRecord>) {
+    /// Finds the time of a usable copy, or tells the log that it is lost. An idle source would never notice.
+    pub(crate) async fn inspect(self, id: StandbyId) {
         let mut pause = RETRY.0;
-        while self.standbys.of(record.id).is_none_or(|age| age.copy_at_ms.is_none()) {
+        while let Some(record) = self.record(id).filter(|record| record.is_usable()) {
             if let Ok(Files { journal, disks }) = self.files(&record).await
                 && let Ok(cut) = blocking(move || last_cut(&*journal)).await
             {
-                let cut = cut.filter(|cut| disks.iter().all(|(name, _)| cut.disks.contains_key(name)));
-                let at_ms = cut.map(|cut| cut.at_ms);
-                return self.standbys.note(record.id, |entry| entry.copy_at_ms = entry.copy_at_ms.or(at_ms));
+                match cut.filter(|cut| disks.iter().all(|(name, _)| cut.disks.contains_key(name))) {
+                    Some(Cut { at_ms, .. }) => {
+                        return self.standbys.note(id, |it| it.copy_at_ms = it.copy_at_ms.max(Some(at_ms)));
+                    }
+                    None => self.empty(&record, LOST).await,
+                }
             }
             sleep(pause).await;
             pause = (pause * 2).min(RETRY.1);
         }
     }
 
-    /// Recovers a copy that is being promoted, and tells the log. The caller ends this when the claim changes.
+    async fn empty(&self, record: &StandbyRecord, reason: &str) {
+        self.note_cut(record.id, None);
+        self.propose(record, StandbyChange::Emptied { reason: reason.into() }).await;
+    }
+
+    /// Applies the journal, and returns the cut that the copies show.
+    async fn recover(&self, record: &StandbyRecord) -> io::Result<(Option<Cut>, Turn)> {
+        let turn = self.turn(record, &CancellationToken::new()).await;
+        let files = self.files(record).await?;
+        blocking(move || Ok((files.recover()?.cut().cloned(), turn))).await
+    }
+
+    /// Recovers a copy that is being promoted, and tells the log. The caller ends this when the claim or the
+    /// disks change.
     pub(crate) async fn promote(self, record: Arc<StandbyRecord>) {
-        let (turn, mut pause) = (self.turn(&record, &CancellationToken::new()).await, RETRY.0);
-        let files = loop {
-            match self.files(&record).await {
-                Ok(files) => break files,
-                Err(error) => tracing::warn!(id = %record.id, "a standby copy cannot be opened: {error}"),
+        let (began, mut pause) = (Instant::now(), RETRY.0);
+        let recovered = loop {
+            match self.recover(&record).await {
+                Err(error) if began.elapsed() < RECOVER_MAX => {
+                    tracing::warn!(id = %record.id, "a standby copy cannot be recovered yet: {error}");
+                }
+                recovered => break recovered,
             }
             sleep(pause).await;
             pause = (pause * 2).min(RETRY.1);
         };
-        let recovered = blocking(move || Ok((files.recover()?.cut().cloned(), turn))).await;
         let change = match &recovered {
             Ok((Some(cut), _)) if cut.number >= record.cut => {
                 StandbyChange::Recovered { cut: cut.number, at_ms: cut.at_ms }
@@ -168,10 +188,8 @@ impl Context {
             Ok((Some(_), _)) => {
                 StandbyChange::Unusable { reason: "the standby has lost its newest cuts".into() }
             }
-            Ok((None, _)) => StandbyChange::Unusable { reason: "the standby has no complete copy".into() },
-            Err(error) => {
-                StandbyChange::Unusable { reason: format!("its journal cannot be applied: {error}") }
-            }
+            Ok((None, _)) => StandbyChange::Emptied { reason: LOST.into() },
+            Err(error) => StandbyChange::Unusable { reason: format!("it cannot be recovered: {error}") },
         };
         tracing::info!(id = %record.id, ?change, "the recovery of a standby copy has ended");
         loop {
@@ -191,15 +209,16 @@ impl Context {
         let expected = (from, Some(self.consensus.node()), StandbyState::Behind);
         let record =
             self.record(id).filter(|record| (record.source, record.node, record.state) == expected)?;
-        let turn = self.turn(&record, &CancellationToken::new()).await;
-        let files = self.files(&record).await.ok()?;
-        let (cut, turn) = blocking(move || Ok((files.recover()?.cut().cloned(), turn))).await.ok()?;
+        let (cut, turn) = self.recover(&record).await.ok()?;
         cut.filter(|cut| cut.token == token && cut.number >= number).map(|_| turn)
     }
 
     /// Before a move is prepared, this marks reserved copies as its parts. Afterwards it returns their disks.
     pub(crate) async fn give(&self, id: StandbyId, to: MoveId) -> io::Result<Vec<VmId>> {
-        self.note_cut(id, None);
+        while let Some(record) = self.record(id).filter(|it| it.disks.iter().any(|disk| disk.was_current)) {
+            self.empty(&record, "a move uses it").await;
+            sleep(RETRY.0).await;
+        }
         loop {
             match self.agent.standby(StandbyRequest::GiveToMove { group: id.untyped(), to }).await {
                 Ok(Opened { reply: StandbyReply::Given(disks), .. }) => return Ok(disks),

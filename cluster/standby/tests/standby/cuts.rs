@@ -96,9 +96,10 @@ fn a_copy_survives_the_loss_of_power_at_each_step() {
 
 #[test]
 fn a_copy_survives_the_loss_of_power_while_it_recovers_from_a_crash_of_its_node() {
-    for (first, second) in (0..16).flat_map(|first| (0..8).map(move |second| (first, second))) {
+    for case in 0..14 * 6 * 6 {
+        let (first, second, writes) = (case % 14, case / 14 % 6, 3 + case / 84);
         let (world, mut source) = with_cut();
-        (0..first).for_each(|_| world.lock().write());
+        (0..writes).for_each(|_| world.lock().write());
         world.lock().fuse = Some(first);
         source.session(&world).ok();
         world.lock().fuse = Some(second);
