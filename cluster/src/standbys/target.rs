@@ -86,6 +86,13 @@ impl Context {
         Ok(Files { journal, disks: disks.collect::<io::Result<_>>()? })
     }
 
+    /// The same without the disks that a promotion leaves out.
+    async fn usable_files(&self, record: &StandbyRecord) -> io::Result<Files> {
+        let Files { journal, disks } = self.files(record).await?;
+        let usable = disks.into_iter().zip(&record.disks).filter(|(_, disk)| !disk.is_new);
+        Ok(Files { journal, disks: usable.map(|(file, _)| file).collect() })
+    }
+
     fn note_cut(&self, id: StandbyId, cut: Option<&Cut>) {
         self.standbys.note(id, |entry| entry.copy_at_ms = cut.map(|cut| cut.at_ms));
     }
@@ -140,7 +147,7 @@ impl Context {
     pub(crate) async fn inspect(self, id: StandbyId) {
         let mut pause = RETRY.0;
         while let Some(record) = self.record(id).filter(|record| record.is_usable()) {
-            if let Ok(Files { journal, disks }) = self.files(&record).await
+            if let Ok(Files { journal, disks }) = self.usable_files(&record).await
                 && let Ok(cut) = blocking(move || last_cut(&*journal)).await
             {
                 match cut.filter(|cut| disks.iter().all(|(name, _)| cut.disks.contains_key(name))) {
@@ -163,7 +170,7 @@ impl Context {
     /// Applies the journal, and returns the cut that the copies show.
     async fn recover(&self, record: &StandbyRecord) -> io::Result<(Option<Cut>, Turn)> {
         let turn = self.turn(record, &CancellationToken::new()).await;
-        let files = self.files(record).await?;
+        let files = self.usable_files(record).await?;
         blocking(move || Ok((files.recover()?.cut().cloned(), turn))).await
     }
 

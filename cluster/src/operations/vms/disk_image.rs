@@ -95,6 +95,8 @@ pub(in crate::operations) async fn with_image(
             // An agent that has not replied may have exchanged the disk.
             if matches!(error, AgentError::Refused(_) | AgentError::Unreachable(IpcError::Connect { .. })) {
                 note_exchange(&api, vm, earlier.as_ref()).await?;
+            } else if image.is_none() && api.consensus.replica().state().standby_of(vm).is_some() {
+                api.note_given_disk(vm).await?;
             }
             return Err(next_step(error.into(), advice));
         }

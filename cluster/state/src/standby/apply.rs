@@ -66,7 +66,9 @@ impl State {
                         (StandbyState::Current, self.now_ms, None);
                 }
                 record.cut = record.cut.max(*cut);
-                record.disks.iter_mut().for_each(|disk| (disk.was_current, disk.is_damaged) = (true, false));
+                for disk in &mut record.disks {
+                    (disk.was_current, disk.is_damaged, disk.is_new) = (true, false, false);
+                }
             }
             (StandbyChange::Promote, true) => {}
             (StandbyChange::Promote, false) => {

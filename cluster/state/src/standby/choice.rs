@@ -72,7 +72,14 @@ impl State {
     pub(super) fn check_standby_node(&self, record: &StandbyRecord, node: NodeId) -> Result<(), Refusal> {
         // Otherwise the present copy may be the last.
         let has_source = self.node(record.source).is_some_and(|source| source.works());
-        if !has_source || record.is_last_good() || node == record.source || record.node == Some(node) {
+        let has_problem =
+            record.is_usable() && self.volumes_of_standby(record).any(|it| it.problem.is_some());
+        if !has_source
+            || has_problem
+            || record.is_last_good()
+            || node == record.source
+            || record.node == Some(node)
+        {
             return Err(StandbyRefusal::Changed.into());
         }
         let merit = self.standby_merit(&self.view_without(record), record, node);
@@ -130,6 +137,7 @@ impl State {
         // After a restore, a host may have the newest data in a copy.
         !is_leaving
             && !record.is_last_good()
+            && !(record.is_usable() && self.volumes_of_standby(record).any(|it| it.problem.is_some()))
             && !self.awaits_operator()
             && (is_absent || is_full || node.offer.drain_grace_ms.is_some() || is_forbidden())
     }

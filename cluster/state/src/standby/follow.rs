@@ -118,7 +118,7 @@ impl State {
     /// The groups around these VMs and volumes that want a copy, and all records that they have had.
     fn drafts(&self, mut next: BTreeSet<VmId>) -> (Vec<Draft>, BTreeSet<StandbyId>) {
         let (mut seen, mut olds) = (BTreeSet::new(), BTreeSet::new());
-        let (mut groups, mut idle) = (Vec::new(), BTreeMap::<_, Group<'_>>::new());
+        let (mut groups, mut parts) = (Vec::new(), BTreeMap::<_, Group<'_>>::new());
         while let Some(id) = next.pop_first() {
             if let Some(old) = self.standby_of(id).filter(|old| olds.insert(old.id)) {
                 next.extend(old.ids());
@@ -126,19 +126,22 @@ impl State {
             let Some(group) = seen.insert(id).then(|| self.standby_group(id)).flatten() else { continue };
             // They may have other records.
             next.extend(group.ids().filter(|id| seen.insert(*id)));
-            if group.bound_ms().is_none() {
+            // The parts of a group stay in one copy while that may be the last. So do volumes that lose their
+            // VM, so that the next VM needs no new one.
+            let last = group.ids().filter_map(|id| self.standby_of(id)).find(|old| self.may_be_last(old));
+            if last.is_none() && group.bound_ms().is_none() {
                 continue;
             }
-            // Volumes that lose their VM stay in one copy, so that the next VM needs no new one.
-            match self.standby_of(id).filter(|_| group.vms.is_empty()).map(|old| (old.id, group.source)) {
-                Some(key) => match idle.get_mut(&key) {
-                    Some(others) => others.volumes.extend(group.volumes),
-                    None => drop(idle.insert(key, group)),
+            let old = last.or(self.standby_of(id).filter(|_| group.vms.is_empty()));
+            match old.map(|old| (old.id, group.source)) {
+                Some(key) => match parts.get_mut(&key) {
+                    Some(others) => others.absorb(group),
+                    None => drop(parts.insert(key, group)),
                 },
                 None => groups.push(group),
             }
         }
-        let groups = groups.into_iter().chain(idle.into_values());
+        let groups = groups.into_iter().chain(parts.into_values());
         let mut drafts: Vec<Draft> = groups.filter_map(|group| self.draft(&group)).collect();
         self.give_old_records(&mut drafts);
         (drafts, olds)
@@ -150,6 +153,7 @@ impl State {
             copy: disk,
             size_mib,
             was_current: false,
+            is_new: false,
             reuses_disk: false,
             is_damaged: false,
         };
@@ -224,8 +228,15 @@ impl State {
                     (disk.copy, disk.reuses_disk) = (known.copy, known.reuses_disk);
                     disk.was_current = known.was_current && fits;
                     disk.is_damaged = known.is_damaged;
+                    disk.is_new = known.is_new;
                 }
-                None => disk.copy = self.new_standby_id(),
+                None => {
+                    let is_member = old.members.iter().any(|member| member.id == disk.disk);
+                    disk.is_new = self.vm(disk.disk).is_some_and(|vm| {
+                        !vm.has_volume && vm.fork.is_none() && (is_member || vm.created_at_ms == self.now_ms)
+                    });
+                    disk.copy = self.new_standby_id();
+                }
             }
         }
         record = StandbyRecord {
@@ -310,6 +321,7 @@ impl State {
     pub(crate) fn renew_standby_of(&mut self, vm: VmId) {
         let Some(mut record) = self.standby_of(vm).map(|record| StandbyRecord::clone(record)) else { return };
         for disk in record.disks.iter_mut().filter(|disk| disk.disk == vm) {
+            disk.is_new = false;
             (disk.copy, disk.was_current, disk.reuses_disk) = (self.new_standby_id(), false, false);
         }
         self.fall_behind(&mut record, "its disks have changed".to_owned());

@@ -8,9 +8,9 @@ use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
 use blixard_api::{ProjectStr, VmId, VolumeId};
 
-use super::StandbyRefusal;
+use super::{StandbyRecord, StandbyRefusal};
 use crate::volume::apply::disk_usage;
-use crate::{NodeId, Refusal, State, VmRecord, VolumeRecord};
+use crate::{NodeId, NodeStatus, Refusal, State, VmRecord, VolumeRecord};
 
 /// VMs and local volumes that mounts connect. They can only leave their node together.
 pub(super) struct Group<'a> {
@@ -48,6 +48,12 @@ impl VolumeRecord {
 }
 
 impl Group<'_> {
+    pub(super) fn absorb(&mut self, other: Self) {
+        self.volumes.extend(other.volumes);
+        self.vms.extend(other.vms);
+        self.vms.sort_by_key(|vm| vm.id);
+    }
+
     pub(super) fn ids(&self) -> impl Iterator<Item = VmId> {
         self.vms.iter().map(|vm| vm.id).chain(self.volumes.iter().map(|volume| volume.id.untyped()))
     }
@@ -141,6 +147,12 @@ impl State {
         vm.standby_ms().is_some() || self.standby_of(vm.id).is_some() || self.mounted_by(vm).any(has_one)
     }
 
+    /// Whether a copy may have the only good state of some of its disks.
+    pub(super) fn may_be_last(&self, record: &StandbyRecord) -> bool {
+        let is_away = self.node(record.source).is_some_and(|node| node.offer.status != NodeStatus::Up);
+        record.is_last_good() || (is_away && record.disks.iter().any(|disk| disk.was_current))
+    }
+
     /// Which data of a VM shares no instant with its disks.
     fn foreign_data(&self, vm: &VmRecord) -> Option<String> {
         if !vm.attachments.shares.is_empty() || !vm.config().attachments.shares.is_empty() {
@@ -178,6 +190,8 @@ impl State {
             Some("its host has not answered since the cluster was restored")
         } else if group.vms.iter().any(is_unborn) || group.volumes.iter().any(|volume| !volume.exists) {
             Some("its disks are being created")
+        } else if group.vms.iter().any(|vm| vm.awaited_image().is_some()) {
+            Some("a restore or attach of its disk has not finished")
         } else {
             group.volumes.iter().any(is_held_by_removed).then_some("a removed VM still uses its volumes")
         };
@@ -188,6 +202,15 @@ impl State {
     /// use, and `new_mib` the sizes of the volumes that it creates.
     pub(super) fn check_group(&self, group: &Group<'_>, more: Usage, new_mib: &[u64]) -> Result<(), Refusal> {
         if let Some(why) = self.misfit(group).or_else(|| Self::overload(group, new_mib.len())) {
+            return Err(StandbyRefusal::Impossible(why).into());
+        }
+        // Of several copies, only one goes on.
+        let mut records = group.ids().filter_map(|id| self.standby_of(id));
+        if let Some(last) = records.find(|record| self.may_be_last(record))
+            && group.ids().filter_map(|id| self.standby_of(id)).any(|other| other.id != last.id)
+        {
+            let why =
+                format!("it would replace that of {}, which may be the last", self.name_of_standby(last));
             return Err(StandbyRefusal::Impossible(why).into());
         }
         let lacking = group.disks().into_iter().map(|(id, size_mib)| {

@@ -100,6 +100,10 @@ pub struct CopiedDisk {
     /// It was part of a current copy. So the source has had a plan by which its VM needs a lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_current: bool,
+    /// It is the own disk of a VM that has begun without one since the copy was last current. A promotion
+    /// leaves it out. Each plan with that start has needed a lease.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_new: bool,
     /// The disk has moved away from the node of the copy, which begins with what it has left there.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reuses_disk: bool,
@@ -142,7 +146,9 @@ pub struct Failover {
 impl StandbyRecord {
     /// Whether the copy has all disks at one instant, as far as the log knows.
     pub fn is_usable(&self) -> bool {
-        self.node.is_some() && !self.disks.is_empty() && self.disks.iter().all(|disk| disk.was_current)
+        self.node.is_some()
+            && self.disks.iter().any(|disk| disk.was_current)
+            && self.disks.iter().all(|disk| disk.was_current || disk.is_new)
     }
 
     /// Whether the copy may be the last good state of a disk. Only a user may then give it up or change it.

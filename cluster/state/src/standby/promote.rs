@@ -52,8 +52,9 @@ impl State {
         }
         for member in &record.members {
             let Some(vm) = self.vm(member.id).map(|vm| VmRecord::clone(vm)) else { continue };
-            let copy = record.disks.iter().find(|disk| disk.disk == vm.id).map(|disk| disk.copy);
-            if copy.is_some() {
+            let disk = record.disks.iter().find(|disk| disk.disk == vm.id);
+            let copy = disk.filter(|disk| disk.was_current).map(|disk| disk.copy);
+            if disk.is_some() {
                 self.expect_kept(KeptRecord { has_diverged: true, ..KeptRecord::of_vm(&vm) });
             }
             let failover = Failover { epoch: vm.next_epoch(), from: record.source, copy_at_ms, copy };

@@ -203,6 +203,61 @@ fn stopped_vms_follow_their_volume_and_stay_stopped() {
 }
 
 #[test]
+fn a_copy_that_may_be_the_last_keeps_all_disks_when_its_group_parts_or_would_unite() {
+    let mut cluster = three_hosts();
+    cluster.run(stopped(new_vm(2, None, &["data"]))).unwrap();
+    cluster.run(new_vm(1, Some(5000), &["data", "log"])).unwrap();
+    cluster.run(new_vm(3, Some(5000), &["other"])).unwrap();
+    cluster.protect(1);
+    cluster.protect(3);
+    cluster.stop(1);
+    cluster.stop(3);
+    cluster.change(1, behind()).unwrap();
+    cluster.change(3, behind()).unwrap();
+    cluster.lose(A).unwrap();
+    let united = cluster.run(stopped(new_vm(4, None, &["log", "other"])));
+    assert!(united.is_err(), "{united:?}");
+    cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
+    assert!(cluster.copy(2).is_usable() && cluster.copy(2).disks.len() == 2);
+    cluster.node(A, NodeChange::Clear);
+    assert_eq!((cluster.copy(2).disks.len(), cluster.state.standbys().count()), (1, 3));
+}
+
+#[test]
+fn the_disk_of_a_new_vm_does_not_spoil_the_copy_of_its_volume() {
+    let mut cluster = protected();
+    remove(&mut cluster, 1);
+    cluster.run(new_vm(2, None, &["data"])).unwrap();
+    cluster.report(2, Phase::Running);
+    cluster.lose(A).unwrap();
+    assert_eq!(cluster.copy(2).state, StandbyState::Behind);
+    cluster.change(2, Promote).unwrap();
+    cluster.change(2, RECOVERED).unwrap();
+    assert_eq!(
+        (cluster.record(2).node, cluster.record(2).has_volume, data(&cluster).node),
+        (B, false, Some(B))
+    );
+    assert!(cluster.plan(B).standby.promoted.is_empty() && cluster.plan(A).standby.diverged.contains(&id(2)));
+}
+
+#[test]
+fn an_unfinished_exchange_and_a_lost_volume_keep_the_copy_as_it_is() {
+    let mut cluster = protected();
+    cluster.stop(1);
+    let image = Some(Box::new(crate::testing::blob(9).into()));
+    cluster.run(Command::Vm { id: id(1), epoch: 1, change: VmChange::Exchange(image) }).unwrap();
+    assert_eq!(cluster.copy(1).state, StandbyState::Behind);
+    assert!(cluster.change(1, Current { cut: 8 }).is_err());
+
+    let lost =
+        VolumeCommand::Report { id: data(&cluster).id, node: A, exists: false, problem: Some("lost".into()) };
+    cluster.run(Command::Volume(lost)).unwrap();
+    cluster.node(B, NodeChange::Drain { grace_ms: 0 });
+    assert!(!cluster.state.needs_standby_node(&cluster.copy(1), 0));
+    assert!(cluster.change(1, Assign { node: C }).is_err());
+}
+
+#[test]
 fn what_shares_no_instant_with_the_copy_is_refused() {
     let mut cluster = three_hosts();
     crate::testing::storage(&mut cluster, "ceph", &[A, B, C]);
