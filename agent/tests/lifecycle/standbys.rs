@@ -198,7 +198,7 @@ pub fn damage() {
     for name in ["leaky", "damaged"] {
         let mut host = Host::with_standby();
         host.stop();
-        let healthy = std::mem::replace(&mut host.vm.name, name.into());
+        let healthy = std::mem::replace(&mut host.vm.hostname, name.into());
         host.start();
         if name == "leaky" {
             host.stop();
@@ -209,7 +209,7 @@ pub fn damage() {
         }
         assert_eq!(host.source().0, StandbyReply::Damaged, "{name}");
         host.boot();
-        host.vm.name = healthy;
+        host.vm.hostname = healthy;
         host.start();
         let (reply, files) = host.source();
         assert_eq!((reply, files.len()), (StandbyReply::Damaged, 0), "{name}");
