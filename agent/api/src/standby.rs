@@ -31,8 +31,8 @@ pub struct VmStandby {
 #[serde(default, deny_unknown_fields)]
 pub struct StandbyPlan {
     /// The groups of which this host keeps copies, by an id that names their journal. The agent deletes
-    /// copies and journals that are not listed, unless the plan [keeps all](crate::HostPlan::keeps_all). A copy
-    /// that a restored cluster does not know becomes a kept disk.
+    /// copies and journals that are not listed, unless the plan [keeps all](crate::HostPlan::keeps_all).
+    /// A copy that a restored cluster does not know becomes a kept disk.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub groups: BTreeMap<VmId, GroupPlan>,
     /// For VMs and named volumes of this plan: the copy that becomes the disk. The node has applied its

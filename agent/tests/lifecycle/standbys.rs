@@ -208,7 +208,12 @@ pub fn damage() {
             host.until_ended();
         }
         assert_eq!(host.source().0, StandbyReply::Damaged, "{name}");
-        host.boot();
+        // One test can boot only once.
+        if name == "leaky" {
+            host.agent.restart();
+        } else {
+            host.boot();
+        }
         host.vm.hostname = healthy;
         host.start();
         let (reply, files) = host.source();
