@@ -1,3 +1,5 @@
+//! Tests of the tracker's decisions.
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 

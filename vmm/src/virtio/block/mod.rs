@@ -27,6 +27,7 @@ mod serve;
 mod standby;
 #[cfg(test)]
 mod test;
+mod tracked;
 mod written;
 
 use std::io;
@@ -53,7 +54,7 @@ use counts::Counts;
 use engine::Engine;
 use request::{ID_LENGTH, Limits, NoRequest, ZERO_SECTORS_LIMITED, ZERO_SECTORS_MAX};
 use serve::{Active, Work};
-pub use standby::Tracked;
+pub use tracked::Tracked;
 use written::Written;
 
 const QUEUE_SIZE: u16 = 256;

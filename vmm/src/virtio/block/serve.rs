@@ -10,7 +10,7 @@ use super::counts::{Begun, Counts, Kind};
 use super::engine::{Engine, Finished, Operation};
 use super::gather::Gather;
 use super::request::{ID_LENGTH, Limits, Range, Request, Status, parse};
-use super::standby::Tracked;
+use super::tracked::Tracked;
 use super::written::Written;
 use crate::virtio::chain::Chain;
 use crate::virtio::device::{GuestMemory, Interrupt};
