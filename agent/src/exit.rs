@@ -45,6 +45,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         return Ok(());
     }
     tracking::after_exit(host, vm);
+    crate::periods::after_exit(host, vm);
     crate::named::stored::after_exit(host, vm);
     let out_of_memory = matches!(&host.cgroups, Ok(Some(tree)) if tree.ended_by_memory(vm));
     let mut end = {
@@ -115,6 +116,7 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
         events: vec![],
         unassigned: true,
         out_of_memory: false,
+        standby: None,
         changes: std::collections::BTreeMap::new(),
     })
 }
@@ -254,6 +256,7 @@ mod tests {
             events,
             unassigned: false,
             out_of_memory: false,
+            standby: None,
             changes: std::collections::BTreeMap::new(),
         };
         let files = host.config.files_of(vm);
@@ -337,6 +340,7 @@ mod tests {
                 events: vec![],
                 unassigned: false,
                 out_of_memory: false,
+                standby: None,
                 changes: std::collections::BTreeMap::new(),
             };
             start_outcome(&Recorded::default(), None, vmm, Some(record), false).guest_ready

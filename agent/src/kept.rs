@@ -23,7 +23,6 @@ use blixard_agent_api::{Epoch, KeptDisk, Phase, Problem, ProblemKind, ProjectNam
 use blixard_vmm_api::VmId;
 
 use crate::disk::{DiskError, Saved};
-use crate::durable;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::Host;
@@ -32,8 +31,8 @@ use crate::host::kept::State;
 use crate::host::named::NAMED_EPOCH;
 use crate::record::{Record, Recorded};
 use crate::system::unix_ms;
-use crate::upgrade;
 use crate::vm::Vm;
+use crate::{copy_files, durable, upgrade};
 
 /// How long to wait for a VM that a worker is handling, and how often to check it.
 const CLAIM_TIME_MAX: Duration = Duration::from_secs(5);
@@ -118,7 +117,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
     // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
     let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
-    let volume = KeptDisk { image, shared: false, ..describe(host, id, vm) };
+    let volume = KeptDisk { image, shared: false, diverged: false, ..describe(host, id, vm) };
     put_in_state(host, volume, State::Leaving, || host.disks.adopt(saved, id).map_err(KeptError::Volume))
 }
 
@@ -127,7 +126,7 @@ pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(
 /// # Errors
 /// See [`KeptError`].
 pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u64) -> Result<(), KeptError> {
-    let volume = KeptDisk { image: None, shared: false, ..describe(host, id, vm) };
+    let volume = KeptDisk { image: None, shared: false, diverged: false, ..describe(host, id, vm) };
     let fill = || host.disks.import(id, size_bytes, file).map(|()| size_bytes).map_err(KeptError::Import);
     put_in_state(host, volume, State::Leaving, fill)
 }
@@ -139,6 +138,15 @@ pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u6
 pub fn put_as(host: &Host, volume: KeptDisk, saved: &Saved) -> Result<(), KeptError> {
     let id = volume.id;
     put_in_state(host, volume, State::Here, || host.disks.adopt(saved, id).map_err(KeptError::Volume))
+}
+
+/// Gives the disk `from` the identity of the kept disk with this description.
+///
+/// # Errors
+/// See [`KeptError`].
+pub fn put_renamed(host: &Host, volume: KeptDisk, from: VmId) -> Result<(), KeptError> {
+    let id = volume.id;
+    put_in_state(host, volume, State::Here, || copy_files::rename(host, from, id).map_err(KeptError::Volume))
 }
 
 /// Adds a kept disk. `create` creates its data, and returns the size in bytes.
@@ -237,6 +245,7 @@ fn describe(host: &Host, id: VmId, vm: VmId) -> KeptDisk {
         since_ms: unix_ms(),
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
         vm_removed: core.keep_plan(vm).is_some(),
+        diverged: core.plan.as_ref().is_some_and(|plan| plan.standby.diverged.contains(&vm)),
         image: recorded.and_then(|recorded| recorded.image),
         shared: recorded.is_none() && core.named.is_shared(vm),
     }
@@ -317,13 +326,13 @@ pub fn free_id(host: &Host, id: VmId) -> Result<(), Problem> {
     })
 }
 
-/// Moves a kept disk to another project.
+/// Lets a named volume of this project get a kept disk, also one that has diverged.
 ///
 /// # Errors
 /// There is none, it is in use, or its description cannot be written.
 pub fn assign(host: &Host, id: VmId, project: ProjectName) -> Result<(), Problem> {
     change_reserved(host, id, |volume| {
-        let moved = KeptDisk { project, ..volume };
+        let moved = KeptDisk { project, diverged: false, ..volume };
         write_description(host, &moved)?;
         tracing::info!(%id, project = moved.project.as_str(), "moved a kept volume to another project");
         host.kept.disks().insert(id, (moved, State::Leaving));

@@ -2,11 +2,8 @@
 //!
 //! Sockets never block. A client that does not read its replies is disconnected, and the VM does not notice.
 
-use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::sync::Arc;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use blixard_vmm_api::control::{Event, FromVmm, MESSAGE_BYTES_MAX, Reply, Request, Status};
 use blixard_vmm_api::snapshot::DESCRIPTORS_MAX;
@@ -23,6 +20,7 @@ const LISTENER: u64 = 0;
 const IN: u32 = libc::EPOLLIN.cast_unsigned();
 
 struct Client {
+    token: u64,
     socket: OwnedFd,
     subscribed: bool,
 }
@@ -30,7 +28,7 @@ struct Client {
 /// The control socket and its clients.
 pub struct Control {
     listener: OwnedFd,
-    clients: BTreeMap<u64, Client>,
+    clients: Vec<Client>,
     next: u64,
     buffer: Vec<u8>,
 }
@@ -38,14 +36,11 @@ pub struct Control {
 /// Carries out requests.
 pub trait RequestHandler {
     /// Carries out `request` with the descriptors that came with it, and returns the reply.
-    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Response;
+    fn handle(&mut self, request: &Request, given: Vec<OwnedFd>, poll: &mut Poll) -> Reply;
 }
 
-/// A reply and the files that are sent with it.
-pub type Response = (Reply, Vec<Arc<File>>);
-
-fn refused(reason: String) -> Response {
-    (Reply::Refused { reason }, vec![])
+fn refused(reason: String) -> Reply {
+    Reply::Refused { reason }
 }
 
 impl Control {
@@ -56,7 +51,7 @@ impl Control {
     pub fn new(listener: OwnedFd, poll: &mut Poll) -> io::Result<Self> {
         set_nonblocking(&listener)?;
         poll.add(Owner::Control, listener.as_raw_fd(), IN, LISTENER)?;
-        Ok(Self { listener, clients: BTreeMap::new(), next: LISTENER + 1, buffer: vec![] })
+        Ok(Self { listener, clients: vec![], next: LISTENER + 1, buffer: vec![] })
     }
 
     /// Handles a ready descriptor: the listener or the client that `token` names.
@@ -65,7 +60,7 @@ impl Control {
             return self.accept(poll);
         }
         for _ in 0..REQUESTS_PER_TURN {
-            let Some(client) = self.clients.get(&token) else { return };
+            let Some(client) = self.clients.iter().find(|it| it.token == token) else { return };
             self.buffer.resize(MESSAGE_BYTES_MAX, 0);
             let received = match fd_passing::receive(&client.socket, &mut self.buffer) {
                 Ok(Some(received)) if received.length > 0 => received,
@@ -80,11 +75,12 @@ impl Control {
                 Some(Err(error)) => refused(format!("not a valid request: {error}")),
                 None => refused(format!("longer than {MESSAGE_BYTES_MAX} bytes")),
             };
-            if let (Some(Ok(Request::Subscribe)), Some(client)) = (&request, self.clients.get_mut(&token)) {
+            if let (Some(Ok(Request::Subscribe)), Some(client)) =
+                (&request, self.clients.iter_mut().find(|it| it.token == token))
+            {
                 client.subscribed = true;
             }
-            let (reply, files) = reply;
-            self.send(token, &FromVmm::Reply(reply), &files, poll);
+            self.send(token, &FromVmm::Reply(reply), poll);
         }
     }
 
@@ -96,9 +92,9 @@ impl Control {
     /// Sends a message to all subscribers.
     pub fn broadcast(&mut self, message: &FromVmm, poll: &mut Poll) {
         let subscribers: Vec<u64> =
-            self.clients.iter().filter(|(_, c)| c.subscribed).map(|(n, _)| *n).collect();
+            self.clients.iter().filter(|it| it.subscribed).map(|it| it.token).collect();
         for token in subscribers {
-            self.send(token, message, &[], poll);
+            self.send(token, message, poll);
         }
     }
 
@@ -110,21 +106,20 @@ impl Control {
         let token = self.next;
         if poll.add(Owner::Control, socket.as_raw_fd(), IN, token).is_ok() {
             self.next += 1;
-            self.clients.insert(token, Client { socket, subscribed: false });
+            self.clients.push(Client { token, socket, subscribed: false });
         }
     }
 
     fn drop_client(&mut self, token: u64, poll: &mut Poll) {
-        if let Some(client) = self.clients.remove(&token) {
+        for client in self.clients.extract_if(.., |it| it.token == token) {
             poll.remove(client.socket.as_raw_fd());
         }
     }
 
-    fn send(&mut self, token: u64, message: &FromVmm, files: &[Arc<File>], poll: &mut Poll) {
-        let Some(client) = self.clients.get(&token) else { return };
-        let descriptors: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
+    fn send(&mut self, token: u64, message: &FromVmm, poll: &mut Poll) {
+        let Some(client) = self.clients.iter().find(|it| it.token == token) else { return };
         let sent = serde_json::to_vec(message)
-            .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &descriptors).is_ok());
+            .is_ok_and(|bytes| fd_passing::send(&client.socket, &bytes, &[]).is_ok());
         if !sent {
             self.drop_client(token, poll);
         }

@@ -78,12 +78,14 @@ pub mod image;
 pub mod job;
 pub mod labels;
 pub mod limits;
+pub mod loss;
 pub mod mesh;
 pub mod moment;
 pub mod mounts;
 pub mod moves;
 pub mod network;
 pub mod nic;
+pub mod notify;
 pub mod outbound;
 pub mod placement;
 pub mod platform;
@@ -99,12 +101,14 @@ pub mod restore;
 pub mod retry;
 pub mod rights;
 pub mod rollout;
+pub mod saved;
 pub mod schedule;
 pub mod secret;
 pub mod server;
 pub mod service;
 pub mod share;
 pub mod sizes;
+pub mod standby;
 pub mod state_backup;
 pub mod stats;
 pub mod storage;
@@ -125,7 +129,7 @@ pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
-pub use id::{BackupId, JobId, MoveId, NotAnId, VolumeId};
+pub use id::{BackupId, JobId, MoveId, NotAnId, StandbyId, VolumeId};
 
 use std::net::IpAddr;
 

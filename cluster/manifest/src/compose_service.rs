@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application_spec::ServiceSpec;
+use blixard_api::placement::{Condition, Constraint};
 use blixard_api::platform::amd64_level;
 use blixard_api::sizes::Unstated;
 use blixard_api::vm::{Stdio, VmSpec};
@@ -21,7 +22,7 @@ use super::wanted::ComposeService;
 use super::{health, jobs, process, support};
 use crate::syntax::limits::parse_idle_time;
 use crate::syntax::secrets;
-use crate::syntax::units::parse_seconds;
+use crate::syntax::units::{parse_seconds, parse_standby};
 
 /// Longest time to shut down that the API accepts (a day).
 const GRACE_SECONDS_MAX: u32 = 24 * 60 * 60;
@@ -129,6 +130,10 @@ impl Reader<'_> {
             let (line, text) = refusal.unwrap_or_else(|| (line, format!("{place} has no image")));
             return Err(problem(line, text));
         }
+        let is_pin = |it: &Constraint| it.key == "node" && matches!(it.is, Condition::Equal(_));
+        if spec.standby_ms.is_some_and(|ms| ms > 0) && spec.placement.constraints.iter().any(is_pin) {
+            return Err(problem(line, format!("{place} is bound to one node, so it cannot have a standby")));
+        }
         spec.process = process::read(node)?;
         // The input of the console is always open.
         spec.process.stdin_open &= spec.stdio == Stdio::Recorded;
@@ -176,6 +181,7 @@ impl Reader<'_> {
             "user" => spec.user = Some(parsed(node, key, user)?),
             "workdir" | "working_dir" => spec.cwd = Some(parsed(node, key, folder)?),
             "cold" => spec.cold = truth(node, key)?,
+            "standby" => spec.standby_ms = Some(parsed(node, key, parse_standby)?),
             "idle_suspend" => attachments.idle_suspend_ms = parsed(node, key, parse_idle_time)?.0,
             "service" => service.balancer = super::balancer::read(node)?,
             "storage" => spec.storage = Some(storage(node)?),

@@ -32,7 +32,7 @@ use crate::operations::images::pull;
 use crate::operations::options::ReadLog;
 use crate::operations::vms::{logs, streams};
 use crate::operations::volumes::{export, of_vm, transfer};
-use crate::operations::{Api, Failure, Input, Reply, Shared, audit, backups, secrets, usage};
+use crate::operations::{Api, Failure, Input, Reply, Shared, audit, backups, saved_files, secrets, usage};
 use crate::raft::peer::Stream;
 use crate::state::NodeId;
 use crate::subnet;
@@ -94,6 +94,7 @@ fn for_nodes() -> Router<Shared> {
         .route("/v1/subnets", get(async || json(StatusCode::OK, &subnet::foreign())))
         .route("/v1/host-facts", get(host_facts))
         .route(usage::PACES_PATH, get(paces))
+        .route(crate::operations::standbys::AGES_PATH, get(standby_ages))
         .route("/v1/routing/{revision}", get(routed))
         .route("/v1/starts/{vm}/{start}", post(traced_start))
         .route("/v1/held-keys/{digest}", get(held_key))
@@ -159,6 +160,7 @@ async fn vm(
 async fn volume(
     State(api): State<Shared>,
     Path((project, name)): Path<(ProjectName, String)>,
+    Extension(caller): Extension<Grant>,
     head: Parts,
     content: Body,
 ) -> Result<Response, Failure> {
@@ -169,6 +171,11 @@ async fn volume(
         "export" => {
             let disk = export::volume_here(&api, volume.id, DiskFormat::read(&head)?).await?;
             Ok(respond::stream(respond::BYTES, disk))
+        }
+        "read" if volume.snapshot => {
+            raw_stream::check(&head)?;
+            let session = saved_files::snapshot_here(&api, &caller, &volume).await?;
+            Ok(raw_stream::begin(head, session, api.stop.clone()))
         }
         "import" => transfer::import_here(&api, &volume, content.into()).await.map(respond::value),
         "restore" => {
@@ -281,6 +288,10 @@ async fn usage_history(State(api): State<Shared>, uri: Uri) -> Result<Response, 
     let vm = Parameters::of(&uri, &["vm"])?.value("vm", "the id of a VM")?;
     let history = api.local.history().view(vm);
     Ok(json(StatusCode::OK, &history))
+}
+
+async fn standby_ages(State(api): State<Shared>) -> Response {
+    json(StatusCode::OK, &api.standbys.all())
 }
 
 async fn paces(State(api): State<Shared>) -> Response {

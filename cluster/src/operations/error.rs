@@ -357,10 +357,13 @@ impl From<Refusal> for Failure {
             Refusal::Backup(refusal) => refusal.into(),
             Refusal::BackupRestore(refusal) => refusal.into(),
             Refusal::Schedule(refusal) => refusal.into(),
+            Refusal::Notify(refusal) => refusal.into(),
+            Refusal::Loss(refusal) => refusal.into(),
             Refusal::StateBackup(refusal) => refusal.into(),
             Refusal::Recovery(refusal) => refusal.into(),
             Refusal::Storage(refusal) => refusal.into(),
             Refusal::Move(refusal) => refusal.into(),
+            Refusal::Standby(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),
         }
     }

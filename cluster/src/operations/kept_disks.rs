@@ -175,11 +175,13 @@ async fn adopt_kept(
         shared: volume.shared,
         replace: false,
         storage: None,
+        standby_ms: None,
     };
     if new.name.is_empty() {
         return Err(Failure::field("name", "required", "the node does not know the former name"));
     }
-    let moves = !volume.project.is_empty() && volume.project != new.project;
+    // An agent returns a diverged disk only after this request.
+    let moves = volume.diverged || (!volume.project.is_empty() && volume.project != new.project);
     if moves {
         // The disk must move before the plan lists the volume, or its agent would report a loss.
         api.catch_up().await?;
@@ -316,6 +318,9 @@ fn reason(state: &ClusterState, here: NodeId, kept: &KeptDisk) -> String {
     if kept.is_stray() {
         return "its host has no record of it".into();
     }
+    if kept.diverged {
+        return "its standby copy has taken over; it may have later writes".into();
+    }
     if was_named(kept) {
         return "the cluster does not know this volume any more".into();
     }
@@ -363,6 +368,7 @@ impl Api {
             named: was_named(kept),
             stays: true,
             shared: kept.shared,
+            diverged: kept.diverged,
         };
         seen.report.kept.iter().map(view).collect()
     }

@@ -46,6 +46,7 @@ mod mutate;
 pub(crate) mod names;
 mod networks;
 mod nodes;
+mod notifiers;
 pub mod options;
 mod outbound;
 mod paths;
@@ -58,11 +59,14 @@ mod recovery;
 mod reply;
 mod rollout_view;
 mod rollouts;
+pub(crate) mod saved_disk;
+pub(crate) mod saved_files;
 pub(crate) mod schedules;
 pub(crate) mod secrets;
 mod server;
 mod services;
 mod shares;
+pub(crate) mod standbys;
 pub(crate) mod state_backups;
 mod stats;
 mod storages;
@@ -124,6 +128,8 @@ pub struct Api {
     pub join_look: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// The paths through the mesh.
     pub paths: crate::paths::Paths,
+    /// The ages of standby copies, and what their tasks share.
+    pub standbys: Arc<crate::standbys::Standbys>,
     /// Numbers for Prometheus.
     pub metrics: Metrics,
     /// What the checks of access rights share.

@@ -24,12 +24,14 @@ pub mod events;
 pub mod invariants;
 pub mod job;
 mod list_version;
+pub mod loss;
 pub mod member;
 pub mod mesh;
 pub mod moves;
 mod needs;
 pub mod network;
 mod node;
+pub mod notify;
 mod outcome;
 pub mod plan;
 pub mod planner;
@@ -43,6 +45,7 @@ pub mod secret;
 pub mod selection;
 pub mod service;
 mod share;
+pub mod standby;
 pub mod state_backup;
 pub mod storage;
 mod table;
@@ -174,6 +177,14 @@ table::define_state! {
         Move(MoveId) = "move" in moves: moves::MoveRecord,
         /// A converted record by its stored key, until it replaces the present one.
         Handed(String) = "handed" in handed: upgrade::handover::HandedRecord,
+        /// A standby copy.
+        Standby(standby::StandbyId) = "standby" in standbys: standby::StandbyRecord as standby::store::Standbys,
+        /// A notifier by name.
+        Notifier(String) = "notifier" in notifiers: notify::NotifierRecord,
+        /// One occurrence of a problem.
+        Incident(u64) = "incident" in incidents: notify::IncidentRecord,
+        /// The removal of a lost node.
+        Removal(NodeId) = "removal" in removals: loss::RemovalRecord,
     }
     compared {
         /// Index of the newest applied log entry.
@@ -197,6 +208,7 @@ table::define_state! {
         /// The scheduler's view of the nodes and their free room.
         view: scheduler::View,
         removed: vm::store::Removed,
+        standby_due: standby::follow::Due,
         audit_lines: access::audit::NewLines,
         /// The time of the command that is being applied, in milliseconds of Unix time.
         now_ms: u64,

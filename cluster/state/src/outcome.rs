@@ -317,12 +317,21 @@ pub enum Refusal {
     /// It is not possible for the backups of the state.
     #[error("{0}")]
     StateBackup(crate::state_backup::StateBackupRefusal),
+    /// It is not possible for this notifier.
+    #[error("{0}")]
+    Notify(crate::notify::NotifyRefusal),
+    /// The node cannot be removed as lost.
+    #[error("{0}")]
+    Loss(crate::loss::LossRefusal),
     /// A storage does not allow it.
     #[error("{0}")]
     Storage(crate::storage::StorageRefusal),
     /// A move, a pause or a suspension is not possible.
     #[error("{0}")]
     Move(crate::moves::MoveRefusal),
+    /// A refusal about a standby copy.
+    #[error("{0}")]
+    Standby(crate::standby::StandbyRefusal),
     /// This must wait for the recovery of the cluster.
     #[error("{0}")]
     #[serde(rename = "Restore")]

@@ -2,7 +2,7 @@
 //!
 //! One request or event is one JSON SEQPACKET datagram of at most [`MESSAGE_BYTES_MAX`] bytes on a connection
 //! to the control socket. Each request gets exactly one [`Reply`] on its connection, in order. After
-//! [`Request::Subscribe`] the connection also carries [`Event`]s. Some messages carry descriptors
+//! [`Request::Subscribe`] the connection also carries [`Event`]s. Some requests carry descriptors
 //! (`SCM_RIGHTS`), at most [`crate::snapshot::DESCRIPTORS_MAX`]. Any number of clients may connect and
 //! disconnect without any effect on the VM.
 //!
@@ -20,6 +20,7 @@ use crate::id::VmId;
 use crate::migration::{self, Migration, Progress};
 use crate::shortage::Shortage;
 use crate::snapshot::{SnapshotKind, SnapshotMade};
+use crate::standby::Tracking;
 use crate::stats::Samples;
 
 /// Longest message in bytes, either way.
@@ -59,11 +60,10 @@ pub enum Request {
     /// then send this request.
     Snapshot(SnapshotKind),
     /// Copies a piece of memory while the VM runs, and returns [`Reply::PreCopied`]. Repeat it until little
-    /// is left ([`crate::snapshot::pre_copy`]) to shorten the pause of the snapshot or fork that follows.
+    /// is left ([`crate::snapshot::pre_copy`]) to shorten the pause of the snapshot that follows.
     ///
-    /// Before a [`Self::Snapshot`] of all memory, pass its memory file with each of these requests. Another
-    /// file starts the copy again. Before a [`Self::Fork`], pass no file; the host then needs the memory
-    /// twice for a moment. [`Self::Resume`] discards what was copied.
+    /// Pass the memory file of that [`Self::Snapshot`] with each of these requests. Another file starts the
+    /// copy again. [`Self::Resume`] discards what was copied.
     PreCopy,
     /// Returns which pieces of a disk were written since the previous call ([`Reply::Written`]), at most a
     /// few thousand runs of them. Repeat it until the reply is empty. The first call starts the tracking and
@@ -82,15 +82,9 @@ pub enum Request {
         /// A number other than 0, which the next reply or the exit record repeats.
         token: u64,
     },
-    /// Freezes the current memory for any number of children, which share it with this VM until one of them
-    /// writes. Returns [`Reply::Forked`], with descriptors of the state and memory of the fork, then those of
-    /// the snapshot that it is based on, if any. They are used like the files of a snapshot. Pauses the VM as
-    /// [`Request::Snapshot`] does.
-    Fork,
-    /// Writes the working set to the file that is passed with the request: the pages that were used since a
-    /// restore with [`crate::snapshot::Paging::Userfault`]. After a restore by mapping with
-    /// [`crate::snapshot::MemoryConfig::track_writes`], it contains the pages that were written, except
-    /// whole blocks of 2 MiB. For a template it also lists the pages that were only read.
+    /// Writes the working set to the file that is passed with the request: the pages that were written since
+    /// a restore with [`crate::snapshot::MemoryConfig::track_writes`], except whole blocks of 2 MiB. For a
+    /// template it also lists the pages that were only read.
     WorkingSet,
     /// Reads the size of a disk's backing again and notifies the guest. If the backing has shrunk, the end of
     /// the disk is lost.
@@ -130,6 +124,19 @@ pub enum Request {
     },
     /// A step of a live migration to another VMM.
     Migrate(migration::Request),
+    /// Makes the SEQPACKET socket that is passed with the request the channel of the
+    /// [standby](crate::standby), and closes the previous one.
+    OpenStandby {
+        /// The period that begins, unless the VMM records writes for a standby already.
+        period: u64,
+    },
+    /// Like [`crate::standby::Request::Disarm`].
+    Disarm {
+        /// A committed claim.
+        claim: u64,
+    },
+    /// The VM has no standby any more: disarms the VMM, closes the channel, and forgets the writes.
+    EndStandby,
 }
 
 /// The reply to a request.
@@ -162,8 +169,6 @@ pub enum Reply {
     },
     /// The segments of a disk that were changed.
     Changes(Changes),
-    /// Memory is frozen. The message carries the descriptors of the fork.
-    Forked(SnapshotMade),
     /// One page of all counters and histograms, by device and queue.
     Metrics(Samples),
     /// How far the migration is.
@@ -220,6 +225,9 @@ pub struct Status {
     /// The guest has got secrets in this start. A change of this field causes no event.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_secrets: bool,
+    /// How the VMM records writes for a standby, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Tracking>,
 }
 
 /// Whether the vCPUs of a VM run.

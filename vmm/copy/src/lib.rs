@@ -19,6 +19,7 @@ pub mod pack;
 pub mod place;
 pub mod program;
 pub mod read;
+pub mod saved;
 pub mod tree;
 pub mod unpack;
 mod words;

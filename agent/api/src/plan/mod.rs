@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::moves::MovesPlan;
+use crate::standby::StandbyPlan;
 use crate::storage::StoragePlan;
 
 pub use vm::{DomainsPlan, Epoch, ForkPlan, Inactive, LimitsPlan, NicPlan, OnLeaseEnd, Run, Start, VmPlan};
@@ -72,8 +73,8 @@ pub struct HostPlan {
     /// waits for one before it starts such VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leased: bool,
-    /// When the cluster was last restored, in milliseconds of Unix time; 0 if it never was. The agent only
-    /// stores it for [`Request::StoredPlan`](crate::Request::StoredPlan).
+    /// When the cluster was last restored, in milliseconds of Unix time; 0 if it never was. The agent
+    /// stores it for [`Request::StoredPlan`](crate::Request::StoredPlan), and with each standby copy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restored_at_ms: u64,
     /// The cluster may not know all that it needs, so no content or snapshot expires.
@@ -109,6 +110,9 @@ pub struct HostPlan {
     /// Moves from and to this host.
     #[serde(default, skip_serializing_if = "MovesPlan::is_empty")]
     pub moves: MovesPlan,
+    /// Copies of the disks of other hosts, and what a failover has left.
+    #[serde(default, skip_serializing_if = "StandbyPlan::is_empty")]
+    pub standby: StandbyPlan,
     /// The processor that guests get with each new start. Absent: all that this host has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuBaseline>,

@@ -178,6 +178,14 @@ pub(super) fn select(
     if request.existing == OnExisting::Keep {
         wanted.retain(|subject| holder(state, project, subject.kind, &subject.name).is_none());
     }
+    if request.existing == OnExisting::ReplaceLost {
+        // A volume that a VM only brings along may have a copy, or a newer backup.
+        let is_named = |subject: &BackupSubject| request.only.is_empty() || request.only.contains(subject);
+        wanted.retain(|subject| {
+            let holder = holder(state, project, subject.kind, &subject.name);
+            holder.is_none_or(|id| state.is_lost_for_good(id) && is_named(subject))
+        });
+    }
     selection.problems = leave_out_lost(&mut wanted, contents, request.salvage)?;
     let mut taken = Vec::new();
     for subject in wanted {
@@ -193,10 +201,13 @@ pub(super) fn select(
                 .notes
                 .push(format!("the volume {name} is empty, because it got its data after the backup began"));
         }
-        if replaces.is_some() && request.existing != OnExisting::Replace {
+        if replaces.is_some() && !matches!(request.existing, OnExisting::Replace | OnExisting::ReplaceLost) {
             taken.push(named(subject.kind, &name));
         }
-        let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(|vm| vm.ran);
+        let lost =
+            replaces.filter(|_| request.existing == OnExisting::ReplaceLost).and_then(|id| state.vm(id));
+        let runs = |vm: &Vm| lost.map_or(vm.ran, |lost| lost.is_to_run());
+        let starts = !request.no_start && vm_in(&contents.description, &subject).is_some_and(runs);
         let (id, storage, own_volume) = (new_id(), None, None);
         let mut item =
             RestoreItem { subject, name, id, node: NodeId(0), disk, storage, own_volume, replaces, starts };
@@ -270,6 +281,9 @@ pub(super) fn configuration(
         (vm.spec.clone(), vm.attachments.clone(), vm.addresses.clone());
     storages::configure((state, project), (&mut spec, &attachments), item, notes);
     let awaits_start = request.copy_as.is_none() && owners::give_back(state, (item, vm), &mut spec, notes);
+    if request.existing == OnExisting::ReplaceLost {
+        spec.placement.constraints.retain(|constraint| !state.names_lost_node(constraint));
+    }
     if let Some(copy) = &request.copy_as {
         owners::make_copy(&mut spec, notes);
         spec.placement.anti_affinity.clear();

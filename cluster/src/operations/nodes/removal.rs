@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use crate::operations::error::detail;
 use crate::operations::options::Forced;
 use crate::operations::{Api, Call, Failure, Operation, Replied, conditions};
-use crate::state::{Answer, Command, Expected, MemberCommand, NodeId, NodeRecord, NodeStatus, Resource};
+use crate::state::{
+    Answer, Command, Expected, MemberCommand, NodeId, NodeRecord, NodeStatus, Refusal, Resource,
+};
 
 /// Longest wait until a removed node no longer votes.
 const VOTES_MAX: Duration = Duration::from_secs(5);
@@ -47,6 +49,13 @@ impl Operation for endpoint::DeleteNode {
                         conditions::only_if(expected, Resource::Node(node), removal(node, &holders));
                     let (revision, outcome) = api.propose_raw(key.clone(), command).await?;
                     let state = api.consensus.replica().state();
+                    let is_silent = state.node(node).is_some_and(|it| it.offer.status != NodeStatus::Up);
+                    if is_silent && let Err(refusal @ (Refusal::InUse { .. } | Refusal::Volume(_))) = &outcome
+                    {
+                        let next =
+                            format!("if its host is gone for good: blixard node rm --lost {}", cx.name);
+                        return Err(Failure::from(refusal.clone()).suggest(next));
+                    }
                     if outcome.is_ok() || holders.iter().all(|holder| state.node(*holder).is_some()) {
                         return Ok((revision, outcome?));
                     }
@@ -108,6 +117,17 @@ async fn await_copies(
     }
 }
 
+/// Whether a node answers now, whatever its status is.
+pub(super) async fn answers(api: &Api, node: NodeId) -> bool {
+    Search { api, silent: BTreeSet::new() }.has(node, Digest::from_bytes([0; 32])).await.is_some()
+}
+
+/// The names of the images and kernels that no other node has than this silent one.
+pub(super) async fn only_there(api: &Api, node: NodeId) -> Vec<String> {
+    let Some(record) = api.consensus.replica().state().node(node).cloned() else { return Vec::new() };
+    names(&Search { api, silent: BTreeSet::from([node]) }.last_copies(&record, &mut Copies::new()).await)
+}
+
 /// The kept disks of a node. Returns `None` if it does not answer.
 async fn kept_disks(api: &Api, node: &NodeRecord) -> Option<Vec<String>> {
     if node.offer.status == NodeStatus::Down {
@@ -126,7 +146,7 @@ fn unknown_disks(node: &str, last: &[Named]) -> Failure {
         text = format!("{text}; no other node has {}", names(last).join(", "));
     }
     Failure::conflict(text)
-        .suggest(format!("start its host; or, if that is lost for good: blixard node rm --force {node}"))
+        .suggest(format!("start its host; or, if that is lost for good: blixard node rm --lost {node}"))
 }
 
 fn names(content: &[Named]) -> Vec<String> {

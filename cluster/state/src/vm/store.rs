@@ -137,6 +137,7 @@ impl State {
 impl State {
     /// Stores a VM whose name, node, nics, ports, mounts and size are those that the indexes have.
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
+        self.note_failover(&vm);
         self.forget_ended(&mut vm);
         self.forget_withdrawal(&mut vm);
         self.forget_inactive(&mut vm);
@@ -151,6 +152,7 @@ impl State {
             self.view.take(node, vm.id);
         }
         scheduling::put(&mut self.view, &vm);
+        self.note_standby_vm(&vm);
         self.note_root_image(&vm);
         self.vms.table.put(vm)
     }
@@ -209,6 +211,7 @@ impl State {
     /// Removes the record of a VM of which nothing is left.
     pub(crate) fn remove_vm(&mut self, vm: Arc<VmRecord>) {
         self.unindex(&vm);
+        self.note_standby_vm(&vm);
         self.follow_member(vm.id, None);
         if let Some(node) = vm.resumes_on() {
             self.view.take(node, vm.id);

@@ -181,6 +181,7 @@ impl State {
                 let (volume, vm) = (mount.volume.clone(), holder.name.clone());
                 return Err(VolumeRefusal::InUse { volume, vm }.into());
             }
+            volume.map_or(Ok(()), |volume| self.check_standby_free(vm, volume))?;
         }
         Ok(())
     }

@@ -25,10 +25,12 @@ mod image_settings;
 mod images;
 mod jobs;
 mod kept;
+mod lost_hosts;
 mod mishaps;
 mod model;
 mod moves;
 mod networks;
+mod notify;
 mod older;
 mod pairs;
 mod projects;
@@ -46,6 +48,8 @@ mod services;
 mod sites;
 mod spread;
 mod stand_in;
+mod standby_cuts;
+mod standby_settings;
 mod state_backups;
 mod storages;
 mod texts;
@@ -85,9 +89,11 @@ const ALL: &[&[Case]] = &[
     images::ALL,
     jobs::ALL,
     kept::ALL,
+    lost_hosts::ALL,
     mishaps::ALL,
     model::ALL,
     networks::ALL,
+    notify::ALL,
     pairs::ALL,
     services::ALL,
     projects::ALL,
@@ -103,6 +109,8 @@ const ALL: &[&[Case]] = &[
     sealed::ALL,
     sites::ALL,
     spread::ALL,
+    standby_cuts::ALL,
+    standby_settings::ALL,
     state_backups::ALL,
     verbs::ALL,
     texts::ALL,

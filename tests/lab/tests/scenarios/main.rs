@@ -34,11 +34,13 @@ mod process;
 mod release;
 mod rollouts;
 mod sandboxes;
+mod saved_files;
 mod scenario;
 mod secrets;
 mod sharing;
 mod sites;
 mod sizes;
+mod standbys;
 mod suspension;
 mod systemd;
 mod terminal;
@@ -91,11 +93,13 @@ const ALL: &[&[Scenario]] = &[
     release::ALL,
     rollouts::ALL,
     sandboxes::ALL,
+    saved_files::ALL,
     secrets::ALL,
     sharing::ALL,
     sites::ALL,
     nat::ALL,
     sizes::ALL,
+    standbys::ALL,
     suspension::ALL,
     systemd::ALL,
     upgrade::ALL,

@@ -14,6 +14,7 @@
 
 mod bounce;
 mod changed;
+mod config;
 mod counts;
 pub mod engine;
 mod gather;
@@ -23,8 +24,10 @@ mod limit_test;
 mod model_test;
 pub mod request;
 mod serve;
+mod standby;
 #[cfg(test)]
 mod test;
+mod tracked;
 mod written;
 
 use std::io;
@@ -46,12 +49,12 @@ use crate::memory::pages::Extent;
 use crate::snapshot::codec::{Invalid, Reader as StateReader, Writer as StateWriter};
 use crate::stats::Samples;
 use changed::Changed;
+use config::config_bytes;
 use counts::Counts;
 use engine::Engine;
-use request::{
-    DISCARD_SECTORS_MAX, ID_LENGTH, Limits, NoRequest, RANGES_MAX, ZERO_SECTORS_LIMITED, ZERO_SECTORS_MAX,
-};
+use request::{ID_LENGTH, Limits, NoRequest, ZERO_SECTORS_LIMITED, ZERO_SECTORS_MAX};
 use serve::{Active, Work};
+pub use tracked::Tracked;
 use written::Written;
 
 const QUEUE_SIZE: u16 = 256;
@@ -123,6 +126,7 @@ pub struct Block {
     counts: Counts,
     written: Written,
     changed: Changed,
+    standby: Option<Tracked>,
 }
 
 impl Block {
@@ -173,6 +177,7 @@ impl Block {
             counts: Counts::default(),
             written: Written::default(),
             changed: Changed::new(if read_only { 0 } else { limits.sectors.saturating_mul(512) }),
+            standby: None,
         })
     }
 
@@ -253,6 +258,9 @@ impl Block {
     /// Waits for requests in flight and drops their results. The whole disk then counts as written.
     fn abandon(&mut self) {
         self.engine.drain(&mut Vec::new());
+        for (offset, length) in self.active.iter().flat_map(Active::writes_in_flight) {
+            self.standby.iter().for_each(|standby| standby.wrote(offset, length));
+        }
         self.written.add_all(self.size());
     }
 
@@ -348,6 +356,7 @@ impl Block {
             counts: &mut self.counts,
             written: &mut self.written,
             changed: &mut self.changed,
+            standby: self.standby.as_ref(),
         };
         match act(active, &mut work) {
             Ok(true) => self.turn.ask(),
@@ -360,33 +369,6 @@ impl Block {
             }
         }
     }
-}
-
-/// `struct virtio_blk_config` (virtio 1.3 section 5.2.4).
-fn config_bytes(limits: Limits, block_size: u32, zero_sectors: u32) -> Vec<u8> {
-    let (discard_max, zero_max) = match limits {
-        Limits { read_only: true, .. } => (0, 0),
-        Limits { discard: false, .. } => (0, zero_sectors),
-        _ => (DISCARD_SECTORS_MAX, zero_sectors),
-    };
-    // File systems free whole blocks of 4 KiB. They write zeroes into parts of them, which frees nothing.
-    let alignment = block_size.max(4096) / 512;
-    let mut bytes = Vec::with_capacity(60);
-    bytes.extend(limits.sectors.to_le_bytes());
-    bytes.extend(0u32.to_le_bytes()); // size_max: not offered
-    bytes.extend(u32::from(QUEUE_SIZE - 2).to_le_bytes()); // seg_max: header and status take one descriptor each
-    bytes.extend([0; 4]); // geometry: not offered
-    bytes.extend(block_size.to_le_bytes());
-    bytes.extend([0; 8]); // topology: not offered
-    bytes.extend([0, 0]); // writeback: not offered
-    bytes.extend(1u16.to_le_bytes()); // num_queues
-    bytes.extend(discard_max.to_le_bytes());
-    bytes.extend(RANGES_MAX.to_le_bytes());
-    bytes.extend(alignment.to_le_bytes());
-    bytes.extend(zero_max.to_le_bytes());
-    bytes.extend(RANGES_MAX.to_le_bytes());
-    bytes.extend([u8::from(limits.discard), 0, 0, 0]); // write_zeroes_may_unmap
-    bytes
 }
 
 impl Device for Block {
@@ -441,7 +423,7 @@ impl Device for Block {
         self.paused = paused;
         if paused {
             // A paused VM has no I/O in flight, so that its memory and its disks are from the same moment.
-            self.act(Active::drain, watch);
+            self.act(Active::settle, watch);
         }
         self.run(watch);
     }

@@ -47,7 +47,9 @@ fn execute(vm: &Vm, stream: &UnixStream, command: &[&str]) -> io::Result<()> {
             ["get", paths @ ..] => paths.iter().try_for_each(|path| print(vm.get(path)))?,
             ["env", name] => print(vm.guest().workload.as_ref().and_then(|it| it.env.get(*name).cloned()))?,
             ["say", lines @ ..] => vm.say(&(lines.join("\n") + "\n")),
+            ["count", path] => return send(stream, &SUCCESS).map(|()| vm.count(path)),
             ["sync"] => vm.flush(),
+            ["lose"] => vm.lose_writes(),
             ["exit", code] => {
                 send(stream, &SUCCESS)?;
                 vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));

@@ -4,8 +4,10 @@ mod blocks;
 mod control;
 mod exec;
 mod files;
+mod ledger;
 mod migration;
 mod processor;
+mod standby;
 
 use std::fs::File;
 use std::io::{BufReader, Write};
@@ -23,6 +25,7 @@ use blixard_vmm_api::{ExitReason, VmConfig};
 use nix::sys::socket::accept;
 
 pub use files::VERSION_MARK;
+pub use ledger::{Entry, read_ledger};
 pub use processor::{print_processor, processor};
 
 struct Vm {
@@ -31,11 +34,14 @@ struct Vm {
     /// Locked during each write to a disk.
     written: Mutex<blocks::Disks>,
     control: Mutex<control::State>,
+    standby: Mutex<standby::Standby>,
 }
 
 pub fn run(config: RawFd) -> ! {
     let config = serde_json::from_reader(BufReader::new(File::from(own(config)))).unwrap();
-    let vm = &Vm { config, cache: Mutex::default(), written: Mutex::default(), control: Mutex::default() };
+    let (cache, written, control, standby) = Default::default();
+    let vm: &Vm = Box::leak(Box::new(Vm { config, cache, written, control, standby }));
+    vm.track(vm.config.standby);
     if let Some(restore) = &vm.config.restore {
         *vm.cache.lock().unwrap() = files::load(&vm.file(&restore.snapshot.memory));
     }
@@ -117,6 +123,7 @@ impl Vm {
     fn end(&self, reason: ExitReason, workload: Option<WorkloadExit>) -> ! {
         // Only one thread may write the record.
         let _cache = self.cache.lock().unwrap();
+        let standby = self.finish_standby();
         let mut disks = self.written.lock().unwrap();
         let record = ExitRecord {
             vm: self.config.vm,
@@ -126,6 +133,7 @@ impl Vm {
             events: vec![],
             unassigned: false,
             out_of_memory: false,
+            standby,
             changes: self.last_changes(&mut disks),
         };
         self.file(self.config.exit_record.as_ref().unwrap())
