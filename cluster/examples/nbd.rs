@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
-use blixard_node::moves::disk::Disk;
+use blixard_node::disk::Disk;
 use blixard_node::moves::nbd::{self, Client, Zeros};
 use tokio::net::{TcpListener, TcpStream};
 

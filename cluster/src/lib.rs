@@ -13,7 +13,7 @@
 //! | `liveness` | finds dead nodes, manages leases: pure except for its loops | heartbeats, the clock |
 //! | [`host`] | sends this node's plan to its agent, receives reports | each applied entry, each report |
 //! | [`moves`] | copies disks and memory between nodes | each applied entry, connections |
-//! | [`standbys`] | keeps copies of disks on other nodes | writes of guests, each applied entry, connections |
+//! | [`standbys`] | keeps copies of disks on other nodes | writes, each applied entry, connections |
 //! | `paths` | probes the paths through the mesh, and finds why one is broken | the clock, `doctor` |
 //! | [`background`] | looks after VMs, members and more; runs all tasks | each applied entry, the clock |
 //! | `link` | derives the plans of `blixard-link`, detects NAT | each applied entry, joins |
@@ -34,6 +34,7 @@
 mod admission;
 pub mod background;
 pub mod byte_stream;
+pub mod disk;
 mod drain;
 pub mod errors;
 #[cfg(test)]

@@ -91,7 +91,8 @@ impl OpenFiles {
             let file = OpenFile { inode: data.ino(), created, content, is_locked: false };
             let is_locked = details.lines().any(|it| it.starts_with("lock:"));
             let has_flock = details.lines().any(|it| it.starts_with("lock:") && it.contains(" FLOCK "));
-            // Such a lock may guard something else, and nothing would show that others have held it meanwhile.
+            // Such a lock may guard something else, and nothing would show that others have held it
+            // meanwhile.
             if has_flock || (is_locked && data.size() == 0) {
                 let file = shown(&path, is_share);
                 return Err(io::Error::other(format!(

@@ -38,7 +38,8 @@ pub struct VolumeView {
     /// It was a shared volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
-    /// A standby copy has taken its place after the loss of its host. It may have writes that the copy lacked.
+    /// A standby copy has taken its place after the loss of its host. It may have writes that the copy
+    /// lacked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub diverged: bool,
 }

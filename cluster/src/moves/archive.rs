@@ -12,10 +12,10 @@ use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::buffer::PIECE;
-use super::disk::checksum;
 use super::link::{Link, send};
 use super::{Failure, MoveAgent};
+use crate::disk::buffer::PIECE;
+use crate::disk::checksum;
 
 /// Completes "cannot …" in the failures of the target.
 pub(super) const STORE: &str = "store the files of a shared volume";

@@ -41,8 +41,9 @@ pub(super) enum Purpose {
     Requests,
     /// One `Result<(), Failure>`: the target can no longer take the group, or has taken it over.
     Outcome,
-    /// A `Result<bool, Failure>`: whether the standby copies have at least this cut, and will be the parts. If
-    /// so, the source sends `()` after `Prepare`, and gets a `Result<Vec<VmId>, Failure>` with their disks.
+    /// A `Result<bool, Failure>`: whether the standby copies have at least this cut, and will be the parts.
+    /// If so, the source sends `()` after `Prepare`, and gets a `Result<Vec<VmId>, Failure>` with their
+    /// disks.
     Copies { standby: StandbyId, token: u64, cut: u64 },
     /// The stream between the two VMMs.
     Memory,

@@ -4,12 +4,10 @@
 //! * `target`: serves the connections of the source
 //! * `link`: these connections, and their messages
 //! * `pacing`: decides when the guest is paused or slowed; pure
-//! * [`nbd`], [`disk`], `buffer`: copy and verify disks and files; `archive`: the files of shared volumes
+//! * [`nbd`]: copies and verifies disks and files; `archive`: the files of shared volumes
 //! * `outcome`: what the reports of agents and the health of nodes mean for moves; pure
 
 mod archive;
-mod buffer;
-pub mod disk;
 mod link;
 pub mod nbd;
 pub(crate) mod outcome;

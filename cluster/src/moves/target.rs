@@ -9,10 +9,10 @@ use std::time::Duration;
 use blixard_agent_api::moves::MoveRequest;
 use blixard_api::moves::MovePhase;
 
-use super::disk::{Disk, digest, joined};
 use super::link::{Link, Opening, Purpose, receive, relay, send};
 use super::outcome::Reception;
 use super::{Failure, LOG_BYTES_MAX, MoveAgent, archive, as_long_as, nbd, record_of};
+use crate::disk::{Disk, digest, joined};
 use crate::errors::chain;
 use crate::host::Agent;
 use crate::host::local::Local;

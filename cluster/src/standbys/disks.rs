@@ -8,7 +8,7 @@ use nix::errno::Errno;
 use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{Whence, lseek};
 
-use crate::moves::disk::Disk;
+use crate::disk::Disk;
 
 /// A journal leaves this many bytes free, for the VMs and the records of its host.
 const RESERVE_BYTES: u64 = 64 << 20;

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::vmm::Channel;
 use super::{Standbys, blocking};
-use crate::moves::disk::Range;
+use crate::disk::Range;
 
 /// A request to the task of a group.
 pub(super) type Wish = oneshot::Sender<Loan>;

@@ -205,8 +205,8 @@ impl Context {
         }
     }
 
-    /// Recovers the copies for a move from `from`. Returns `None` unless they have this token and at least the
-    /// cut of this number. Nothing writes to them while the result exists.
+    /// Recovers the copies for a move from `from`. Returns `None` unless they have this token and at least
+    /// the cut of this number. Nothing writes to them while the result exists.
     pub(crate) async fn reserve(
         &self,
         id: StandbyId,

@@ -5,7 +5,8 @@ use crate::program::NAME;
 /// One step. Each runs in a stream of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Attach the disk that standard input and output lead to, under this number. It ends only with a failure.
+    /// Attach the disk that standard input and output lead to, under this number. It ends only with a
+    /// failure.
     Attach(usize),
     /// Mount the disks when they are attached. All later operations on files see only them.
     Show(Tree),

@@ -126,8 +126,8 @@ pub struct VmSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
     /// Another host keeps a copy of all its disks. If its host is lost, it boots from that copy and has lost
-    /// at most so many milliseconds of writes: 3,000 to 3,600,000. A request may also say 0 for no copy. A new
-    /// VM gets the project's default without it.
+    /// at most so many milliseconds of writes: 3,000 to 3,600,000. A request may also say 0 for no copy. A
+    /// new VM gets the project's default without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(maximum = 3600000))]
     pub standby_ms: Option<u64>,

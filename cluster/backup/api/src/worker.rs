@@ -116,8 +116,8 @@ impl Worker {
         single(bare(self.call(target, repository, operation, passed(to, disk)?, progress).await?))
     }
 
-    /// Answers requests for parts of a disk on a socket, as [`blixard_util::remote_disk`] describes, until its
-    /// other end is closed.
+    /// Answers requests for parts of a disk on a socket, as [`blixard_util::remote_disk`] describes, until
+    /// its other end is closed.
     pub async fn serve(
         &self,
         target: &Target,

@@ -1,5 +1,5 @@
-//! Shows the files of a snapshot or backup in a temporary VM. Its guest asks for the blocks that it needs, and
-//! this command carries them. The VM's time to live covers a command that is killed.
+//! Shows the files of a snapshot or backup in a temporary VM. Its guest asks for the blocks that it needs,
+//! and this command carries them. The VM's time to live covers a command that is killed.
 
 use std::path::Path;
 use std::time::Duration;

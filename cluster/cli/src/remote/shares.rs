@@ -61,8 +61,8 @@ impl Sharing {
         self.list.has_virtiofsd
     }
 
-    /// Where a VM with this placement runs. `chosen` is what its user wants at the loss of a node, and `nodes`
-    /// are those that have it or its volumes already.
+    /// Where a VM with this placement runs. `chosen` is what its user wants at the loss of a node, and
+    /// `nodes` are those that have it or its volumes already.
     pub fn reach<'a>(
         &self,
         placement: &Placement,

@@ -9,8 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufStream};
 use tokio::task::spawn_blocking;
 
 use super::{Export, REPLY_MAGIC, Request, command, errno, flag, handshake, violation};
-use crate::moves::buffer::{BLOCK, Buffer, PIECE};
-use crate::moves::disk::{Disk, Range, checksum, is_zero, joined, normalize, pieces};
+use crate::disk::buffer::{BLOCK, Buffer, PIECE};
+use crate::disk::{Disk, Range, checksum, is_zero, joined, normalize, pieces};
 use crate::raft::peer::Stream;
 
 /// Reads that are under way. Each has a buffer.

@@ -5,7 +5,7 @@ use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{Export, violation};
-use crate::moves::buffer::{BLOCK, PIECE};
+use crate::disk::buffer::{BLOCK, PIECE};
 use crate::raft::peer::Stream;
 
 const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{Export, NO_HOLE, REPLY_MAGIC, Request, command, errno, flag, handshake, violation};
-use crate::moves::buffer::{BLOCK, Buffer, PIECE};
-use crate::moves::disk::{Disk, checksum, joined};
+use crate::disk::buffer::{BLOCK, Buffer, PIECE};
+use crate::disk::{Disk, checksum, joined};
 use crate::raft::peer::Stream;
 
 /// Requests that wait for the disk. Each has a buffer.

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::moves::disk::Disk;
+use crate::disk::Disk;
 use crate::moves::source::log::LogCopy;
 
 const MIB: u64 = 1 << 20;

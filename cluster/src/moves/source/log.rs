@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::disk::{Disk, checksum, is_zero, joined, pieces};
 use crate::moves::LOG_BYTES_MAX;
-use crate::moves::disk::{Disk, checksum, is_zero, joined, pieces};
 use crate::moves::nbd::{Client, CopyError};
 
 /// Bytes that are compared at once.

@@ -9,9 +9,9 @@ use blixard_api::moves::MoveFailure;
 
 use super::Source;
 use super::log::LogCopy;
+use crate::disk::{Disk, Range, digest};
 use crate::errors::chain;
 use crate::moves::Failure;
-use crate::moves::disk::{Disk, Range, digest};
 use crate::moves::link::Purpose;
 use crate::moves::nbd::{Client, CopyError, Zeros};
 

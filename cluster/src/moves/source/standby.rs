@@ -6,7 +6,7 @@ use blixard_agent_api::moves::{Manifest, Part, PartName};
 use blixard_api::{StandbyId, VmId};
 
 use super::Source;
-use crate::moves::disk::Range;
+use crate::disk::Range;
 use crate::moves::link::{Link, Purpose, send};
 use crate::moves::{Failure, READY_MAX};
 use crate::standbys::loan::Loan;

@@ -1,3 +1,5 @@
+//! Tests of what a lost host costs, and of its removal.
+
 use blixard_api::loss::Fallback;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::Desired;

@@ -16,15 +16,13 @@ use serde::{Deserialize, Serialize};
 
 pub use self::problems::Found;
 use crate::changes::Item;
+pub use crate::secret::OF_NOTIFIERS as SECRETS;
 use crate::secret::Sealed;
 use crate::table::{Record, owns};
 use crate::{Command, Resource, State};
 
 owns!(NotifierRecord, IncidentRecord);
 
-/// The settings of a notifier are the secret with its name in this project, whose name no user can give. So
-/// they take part in the rotation and the backup of keys.
-pub const SECRETS: &ProjectStr = ProjectStr::new("/notifiers");
 /// Maximum number of notifiers.
 const NOTIFIERS_MAX: usize = 20;
 /// Maximum number of open incidents of one kind. Further problems begin when others have ended.

@@ -1,3 +1,5 @@
+//! Tests of what the cluster tells people.
+
 use blixard_api::anomaly::AnomalyKind;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::Phase;

@@ -122,7 +122,7 @@ impl State {
         let names = names.map(ProjectName::borrowed).chain(self.networks().map(|network| network.project()));
         names
             .chain(self.projects())
-            .filter(|name| !name.is_empty() && *name != crate::notify::SECRETS)
+            .filter(|name| !name.is_empty() && *name != crate::secret::OF_NOTIFIERS)
             .collect()
     }
 

@@ -55,6 +55,10 @@ pub struct SecretRecord {
     pub sealed: Sealed,
 }
 
+/// The settings of a notifier are the secret with its name in this project, whose name no user can give. So
+/// they take part in the rotation and the backup of keys.
+pub const OF_NOTIFIERS: &ProjectStr = ProjectStr::new("/notifiers");
+
 impl Record for SecretRecord {
     type Key = (ProjectName, String);
 
@@ -63,7 +67,7 @@ impl Record for SecretRecord {
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
-        if self.project == crate::notify::SECRETS {
+        if self.project == OF_NOTIFIERS {
             return Vec::new();
         }
         let mut secret = self.as_ref().clone();

@@ -90,8 +90,8 @@ impl State {
         Ok(Answer::Done)
     }
 
-    /// Whether a node is down, and nothing that needs a lease runs there. In a restored state only an operator
-    /// can know that.
+    /// Whether a node is down, and nothing that needs a lease runs there. In a restored state only an
+    /// operator can know that.
     pub fn is_node_lost(&self, node: NodeId) -> bool {
         self.node(node).map(|node| &node.offer).is_some_and(|offer| {
             offer.status == NodeStatus::Down && (offer.vouched || (offer.leased && !self.is_unheard(node)))

@@ -1,7 +1,8 @@
 //! What any command means for standby copies.
 //!
-//! Commands only store VMs, volumes and nodes. After each command the state derives the groups of those again,
-//! and compares them with their records. So a new kind of command cannot leave a copy current by mistake.
+//! Commands only store VMs, volumes and nodes. After each command the state derives the groups of those
+//! again, and compares them with their records. So a new kind of command cannot leave a copy current by
+//! mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

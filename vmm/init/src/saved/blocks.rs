@@ -1,5 +1,5 @@
-//! The content of a saved disk. A snapshot is like a disk after a power failure, so the kernel must replay its
-//! journal. These writes stay in memory.
+//! The content of a saved disk. A snapshot is like a disk after a power failure, so the kernel must replay
+//! its journal. These writes stay in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -14,11 +14,6 @@ use crate::{Command, NodeChange, NodeStatus, VmChange, VolumeCommand};
 /// The bound in ticks.
 const BOUND: u64 = 2;
 
-/// `STANDBY_SEEDS` asks for a longer search.
-fn seeds(usual: u64) -> u64 {
-    std::env::var("STANDBY_SEEDS").map_or(usual, |count| count.parse().unwrap())
-}
-
 struct Dice(u64);
 
 impl Dice {
@@ -186,22 +181,21 @@ fn loss(seed: u64, is_hasty: bool) -> Option<u64> {
 
 #[test]
 fn an_automatic_failover_loses_at_most_the_bound_and_the_vm_runs_once() {
-    let losses: Vec<(u64, u64)> =
-        (0..seeds(60)).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
+    let losses: Vec<(u64, u64)> = (0..60).filter_map(|seed| Some((seed, loss(seed, false)?))).collect();
     assert!(losses.len() > 10 && losses.iter().any(|(_, ticks)| *ticks == BOUND), "{losses:?}");
     assert_eq!(losses.iter().find(|(_, ticks)| *ticks > BOUND), None);
 }
 
 #[test]
 fn the_same_sequences_find_a_vmm_that_disarms_before_the_entry() {
-    assert!((0..seeds(60)).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
+    assert!((0..60).any(|seed| loss(seed, true).is_some_and(|ticks| ticks > BOUND)));
 }
 
 /// `apply` checks the invariants after each command, and the test cluster the plans.
 #[test]
 fn groups_follow_any_sequence_of_commands() {
     let mut failovers = 0;
-    for seed in 0..seeds(12) {
+    for seed in 0..12 {
         let (mut cluster, mut dice) = (three_hosts(), Dice(seed));
         for step in 0..150 {
             let number = [1, 2, 3][dice.below(3)];

@@ -12,7 +12,7 @@ use nix::sys::prctl::{get_thp_disable, set_thp_disable};
 pub const BLOCK: usize = 4096;
 /// Most bytes that are read or written at once.
 pub const PIECE: usize = 1 << 20;
-pub(super) const HUGE_PAGE: usize = 2 << 20;
+pub(crate) const HUGE_PAGE: usize = 2 << 20;
 /// A request of this length repays the time that the kernel needs to clear a huge page.
 const LONG: usize = PIECE / 2;
 
@@ -20,7 +20,7 @@ const LONG: usize = PIECE / 2;
 static TURN: Mutex<()> = Mutex::new(());
 
 /// [`PIECE`] bytes that are aligned for `O_DIRECT`.
-pub(super) struct Buffer {
+pub(crate) struct Buffer {
     bytes: Box<dyn DerefMut<Target = [u8]> + Send + Sync>,
     begin: usize,
     is_huge: bool,

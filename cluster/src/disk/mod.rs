@@ -1,5 +1,7 @@
 //! A disk or file that is copied. Its methods block, so they belong on a thread of their own.
 
+pub(crate) mod buffer;
+
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
@@ -14,7 +16,7 @@ use nix::unistd::{Whence, lseek};
 use ring::digest::{Context, SHA256};
 use tokio::task::JoinHandle;
 
-use super::buffer::{BLOCK, Buffer, HUGE_PAGE, PIECE};
+use self::buffer::{BLOCK, Buffer, HUGE_PAGE, PIECE};
 
 /// A guest that has not written to a file for this long is unlikely to do so during the next read.
 const QUIET_TIME: Duration = Duration::from_secs(1);
@@ -101,7 +103,7 @@ impl Disk {
     }
 
     /// Reads bytes that must not stay in the page cache.
-    pub(super) fn read_uncached(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn read_uncached(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         match &self.reader {
             Some(reader) => reader.read_exact_at(into, offset),
             None => self.read_and_evict(into, offset),
@@ -110,7 +112,7 @@ impl Disk {
 
     /// Like [`Self::read_uncached`], but avoids direct reads while a guest writes to the file. On ext4 and
     /// Btrfs, its writes would wait for them.
-    pub(super) fn read_beside_guest(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn read_beside_guest(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         let is_quiet = self.file.metadata()?.modified()?.elapsed().is_ok_and(|time| time >= QUIET_TIME);
         if is_quiet { self.read_uncached(into, offset) } else { self.read_and_evict(into, offset) }
     }
@@ -134,7 +136,7 @@ impl Disk {
     }
 
     /// Makes a range read as zeros, and allocates all of it.
-    pub(super) fn fill_with_zeros(&self, range: Range) -> io::Result<()> {
+    pub(crate) fn fill_with_zeros(&self, range: Range) -> io::Result<()> {
         let zeros = Buffer::default();
         pieces(range, PIECE).try_for_each(|(offset, length)| self.write(zeros.get(0, length)?, offset))
     }
@@ -177,13 +179,13 @@ fn flags(file: &File) -> io::Result<OFlag> {
 }
 
 /// Splits a range into pieces of at most `most` bytes.
-pub(super) fn pieces((offset, length): Range, most: usize) -> impl Iterator<Item = (u64, usize)> {
+pub(crate) fn pieces((offset, length): Range, most: usize) -> impl Iterator<Item = (u64, usize)> {
     let end = offset.saturating_add(length);
     (offset..end).step_by(most).map(move |at| (at, usize::try_from(end - at).unwrap_or(most).min(most)))
 }
 
 /// Extends ranges to whole blocks within `size`, sorts them, and joins those that touch.
-pub(super) fn normalize(mut ranges: Vec<Range>, size: u64) -> Vec<Range> {
+pub(crate) fn normalize(mut ranges: Vec<Range>, size: u64) -> Vec<Range> {
     ranges.sort_unstable();
     let mut joined: Vec<Range> = Vec::with_capacity(ranges.len());
     for (offset, length) in ranges.into_iter().filter(|(offset, length)| *offset < size && *length > 0) {
@@ -197,26 +199,26 @@ pub(super) fn normalize(mut ranges: Vec<Range>, size: u64) -> Vec<Range> {
     joined
 }
 
-pub(super) fn is_zero(bytes: &[u8]) -> bool {
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     // The `memcmp` of musl compares single bytes.
     let (words, rest) = bytes.as_chunks::<16>();
     words.iter().all(|word| u128::from_ne_bytes(*word) == 0) && rest.iter().all(|byte| *byte == 0)
 }
 
 /// CRC-32. It finds faults of disks and of this program; TLS protects the bytes on their way.
-pub(super) fn checksum(bytes: &[u8]) -> u32 {
+pub(crate) fn checksum(bytes: &[u8]) -> u32 {
     let mut crc = flate2::Crc::new();
     crc.update(bytes);
     crc.sum()
 }
 
 /// Waits for work on another thread.
-pub(super) async fn joined<T>(work: JoinHandle<io::Result<T>>) -> io::Result<T> {
+pub(crate) async fn joined<T>(work: JoinHandle<io::Result<T>>) -> io::Result<T> {
     work.await.map_err(io::Error::other)?
 }
 
 /// A digest of the first `size` bytes. It does not depend on where the holes are.
-pub(super) async fn digest(disk: &Arc<Disk>, size: u64) -> io::Result<String> {
+pub(crate) async fn digest(disk: &Arc<Disk>, size: u64) -> io::Result<String> {
     let (mut digest, mut buffer, mut from) = (Context::new(&SHA256), Buffer::default(), 0);
     while from < size {
         let disk = Arc::clone(disk);
