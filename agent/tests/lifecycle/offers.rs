@@ -65,10 +65,10 @@ fn as_user<T: Send>(user: u32, work: impl FnOnce() -> T + Send) -> T {
     };
     let logged_in = || {
         // SAFETY: the kernel reads only the list. These calls change only this thread.
-        unsafe {
-            assert_eq!(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()), 0);
-            assert_eq!(libc::syscall(libc::SYS_setresgid, user, user, user), 0);
-            assert_eq!(libc::syscall(libc::SYS_setresuid, user, user, user), 0);
+        assert_eq!(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) }, 0);
+        for call in [libc::SYS_setresgid, libc::SYS_setresuid] {
+            // SAFETY: it takes only numbers.
+            assert_eq!(unsafe { libc::syscall(call, user, user, user) }, 0);
         }
         work()
     };

@@ -10,7 +10,7 @@ use super::format::Description;
 use crate::operations::authz::HostUser;
 use crate::operations::backups::manifest::Manifest;
 use crate::operations::backups::worker;
-use crate::operations::{Context, Failure};
+use crate::operations::{Api, Context, Failure};
 use crate::state::backup::{BackupRecord, Part, PartDisk};
 use crate::state::backup_restore::StoredDisk;
 
@@ -73,7 +73,17 @@ impl Contents {
         backup: &BackupRecord,
         request: &RestoreBackup,
     ) -> Result<Self, Failure> {
-        let api = &cx.api;
+        let mut contents = Self::as_saved(&cx.api, backup, request).await?;
+        contents.leave_out_folders(cx.caller.user());
+        Ok(contents)
+    }
+
+    /// The same with the folders of all users.
+    pub(super) async fn as_saved(
+        api: &Api,
+        backup: &BackupRecord,
+        request: &RestoreBackup,
+    ) -> Result<Self, Failure> {
         let mut contents = Self {
             target: api.open_backup_target(&backup.target).await?,
             repository: backup.repository(),
@@ -101,7 +111,6 @@ impl Contents {
             .collect();
         others.retain(|part| subjects(part).any(|it| mounted.contains(&it)));
         contents.read(backup, &others, None, request.salvage).await?;
-        contents.leave_out_folders(cx.caller.user());
         Ok(contents)
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn find(api: &Api, project: &ProjectStr, name: &str, when: &str
         return Err(BackupRefusal::NoData(backup.phase.to_string()).into());
     }
     let Contents { target, repository, description, mut disks, lost, .. } =
-        Contents::load(api, &backup, &request(backup.id.to_string(), &subject)).await?;
+        Contents::as_saved(api, &backup, &request(backup.id.to_string(), &subject)).await?;
     let address = |of: &BackupSubject| format!("{}@{}", of.to_string().replacen(':', "=", 1), backup.id);
     let vm = description.vms.get(&subject.name).filter(|_| subject.kind == SubjectKind::Vm);
     let at_root = vm.and_then(|vm| vm.attachments.mounts.iter().find(|mount| mount.path == "/"));

@@ -10,8 +10,8 @@ mod problems;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use blixard_api::ProjectName;
 use blixard_api::notify::{Notice, NotifierKind, Problem, ProblemKind};
-use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 pub use self::problems::Found;
