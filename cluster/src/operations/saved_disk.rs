@@ -18,7 +18,7 @@ use crate::state::{State, VolumeRecord};
 /// Where the first disk is.
 pub(crate) enum Source {
     Snapshot(Arc<VolumeRecord>),
-    Backup { target: Target, repository: String, disk: StoredDisk },
+    Backup { target: Box<Target>, repository: String, disk: StoredDisk },
 }
 
 /// What a name with `@` stands for.

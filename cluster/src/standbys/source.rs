@@ -294,7 +294,7 @@ impl Source {
             return None;
         }
         let (since, first) = *self.blind.get_or_insert((now, claim));
-        let due = Some(since + self.bound() / 2).filter(|_| claim == first)?;
+        let due = (claim == first).then(|| since + self.bound() / 2)?;
         if due <= now {
             self.propose(StandbyChange::Behind { reason: self.reason() });
         }

@@ -77,7 +77,7 @@ pub(crate) async fn find(api: &Api, project: &ProjectStr, name: &str, when: &str
     let part = backup.parts.iter().find(|part| subjects(part).any(|it| it == root));
     let at_ms = part.and_then(|part| part.saved.as_ref()).map_or(backup.created_at_ms, |saved| saved.at_ms);
     let labels = vm.map(|vm| &vm.spec.labels).or(volume.map(|it| &it.labels)).cloned().unwrap_or_default();
-    let source = Source::Backup { target, repository, disk };
+    let source = Source::Backup { target: Box::new(target), repository, disk };
     let mut found = Found::new(subject, labels, source, (address(&root), image, at_ms));
     if let Some(vm) = vm {
         found.mount(&vm.attachments, |name| {

@@ -11,7 +11,7 @@ use crate::{NodeChange, Outcome, Refusal, VolumeCommand};
 const LOST: NodeId = NodeId(1);
 
 fn author() -> Author {
-    Author { token: None, user: None, rights: None, address: None, request_id: String::new() }
+    Author { token: None, user: None, node: None, rights: None, address: None, request_id: String::new() }
 }
 
 /// Adds a removal that has ended.

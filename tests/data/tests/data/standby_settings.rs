@@ -85,7 +85,8 @@ fn a_copy_that_is_behind_is_used_after_a_question_that_shows_its_age(c: &Cluster
     let is_whole = |copy: Value| copy["state"] == "current" && copy["age_ms"] == 0;
     until("the copy lacks nothing", || is_whole(copy(c)));
     c.fails("blixard start --from-standby --yes db", "is not down");
-    let (source, standby) = (c.host_of("db"), copy(c)["node"].as_str().unwrap()[1..].parse::<u32>().unwrap());
+    let (source, standby) =
+        (c.host_of("db"), copy(c)["node"].as_str().unwrap().trim_start_matches('n').parse::<u32>().unwrap());
     let user = c.on(6 - source - standby);
 
     c.power_off(&[standby]);

@@ -49,7 +49,7 @@ impl Vm {
     pub(super) fn count(&self, path: &str) {
         let disks = [self.locate("/-").0, self.locate(&format!("{path}/-")).0];
         let last = entries(&disks.map(|disk| self.file(&disk.backing))).into_iter().max().unwrap();
-        for number in last.number + 1.. {
+        for number in last.number + 1..u64::MAX {
             let _running = loop {
                 thread::sleep(Duration::from_millis(1));
                 drop(self.admit());
