@@ -93,6 +93,7 @@ fn every_change_takes_if_match() {
         "exportVmDisk",
         "exportVolume",
         "readRecoveryKey",
+        "readSavedDisk",
         "testClusterPolicies",
         "testProjectPolicies",
     ];
@@ -162,7 +163,8 @@ fn changed_types_and_narrower_ranges_break_clients() {
 #[test]
 fn newly_required_fields_and_parameters_break_clients() {
     let flag = json!({ "type": "boolean" });
-    let mut body = json!({ "type": "object", "properties": { "rescue": flag, "stay": flag } });
+    let mut body =
+        json!({ "type": "object", "properties": { "rescue": flag, "stay": flag, "from_standby": flag } });
     body["required"] = json!(["rescue"]);
     assert_eq!(after(&format!("{SCHEMAS}/StartVm"), body.clone()), ["> StartVm rescue: now has required"]);
     body["properties"]["why"] = json!({ "type": "string" });
