@@ -107,7 +107,8 @@ pub fn listed() {
     let mut agent = Agent::new();
     let (warm, removed, folder) = suspend(&agent);
     agent.client.apply(HostPlan { removed, ..plan(3, &[]) }).unwrap();
-    agent.until("both are listed", |report| report.kept.len() == 2);
+    // The next plan no longer says that the other VM was removed.
+    agent.until("both are listed", |report| report.kept.len() == 2 && report.vms.is_empty());
     agent.client.apply(plan(4, std::slice::from_ref(&warm))).unwrap();
     agent.until_phase(warm.vm, Phase::Suspended);
     agent.until("they are the VM's again", |report| report.kept.is_empty());
