@@ -1,7 +1,7 @@
 #!/bin/sh
 # What a standby copy costs PostgreSQL, how old the copy gets, and how long a failover takes. Needs the first of
 # three disposable hosts that form a cluster, such as those of the lab.
-#   standby.sh FOLDER-OF-IMAGES [PAIRS [SECONDS]]      `tests/images.sh build` makes the images
+#   standby.sh FOLDER-OF-IMAGE [PAIRS [SECONDS]]      `tests/standby-image.sh` makes the image
 # shellcheck source-path=SCRIPTDIR/../tests
 set -eu
 tests=$(cd "$(dirname "$0")/../tests" && pwd)
@@ -9,8 +9,11 @@ folder=$(mktemp -d) pairs=${2:-5} duration=${3:-30}
 . "$tests/commands.sh"
 . "$tests/standby-database.sh"
 
+# rate BOUND
 rate() {
-    blixard exec db pgbench -h 127.0.0.1 -n -c 2 -T "$duration" 2>&1 | sed -n 's/^tps = \([0-9.]*\).*/\1/p' | grep .
+    try blixard update db --standby "$1" >&2
+    [ "$1" = off ] || until_current >&2
+    blixard exec db pgbench -n -c 2 -T "$duration" 2>&1 | sed -n 's/^tps = \([0-9.]*\).*/\1/p' | grep .
 }
 # The buckets of the age just before each cut, which is the highest that it gets.
 ages() {
@@ -19,20 +22,27 @@ ages() {
 }
 
 start_database "$1" >&2
-for _ in $(seq "$pairs"); do
-    try blixard update db --standby off >&2
-    without=$(rate)
-    try blixard update db --standby 5s >&2
-    until_current >&2
-    with=$(rate)
-    echo "$with $without" >>"$folder/rates"
+for pair in $(seq "$pairs"); do
+    # The order changes, because the tables grow.
+    if [ $((pair % 2)) = 1 ]; then
+        without=$(rate off) with=$(rate 5s)
+    else
+        with=$(rate 5s) without=$(rate off)
+    fi
+    echo "${with:?} ${without:?}" | tee -a "$folder/rates" >&2
 done
-awk '{ print $1 / $2, $1, $2 }' "$folder/rates" | sort -n | awk -v middle=$(((pairs + 1) / 2)) 'NR == middle {
-    printf "pgbench: %.2f of its rate without a standby (%.0f and %.0f per second); goal 0.9\n", $1, $2, $3 }'
+awk '{ print $1 / $2, $1, $2 }' "$folder/rates" | sort -n | awk -v middle=$(((pairs + 1) / 2)) '
+    NR == 1 { least = $1 }
+    NR == middle { median = $1; with = $2; without = $3 }
+    { most = $1 }
+    END { printf "pgbench: %.2f of its rate without a standby (%.0f and %.0f per second; pairs: %.2f to %.2f); goal 0.9\n",
+        median, with, without, least, most }'
 ages | awk '{ bound[NR] = $1; count[NR] = $2 } END {
     for (at = 1; count[at] < 0.99 * count[NR]; at++);
     printf "age of the copy: p99 of %d cuts is at most %s s; goal 2 s\n", count[NR], bound[at] }'
 
+try blixard update db --standby 5s >&2
+start_load >&2
 until_current >&2
 source=$(view .node) standby=$(view .standby.node) lease_ms=$(blixard -o json cluster status | jq .lease_ms)
 begin=$(date +%s%3N)

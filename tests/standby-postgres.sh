@@ -1,7 +1,7 @@
 #!/bin/sh
 # The host of PostgreSQL is lost again and again under pgbench. The database must recover from its standby copy,
 # and its balances must add up. Needs the first of three disposable hosts that form a cluster.
-#   standby-postgres.sh FOLDER-OF-IMAGES [ROUNDS]      `images.sh build` makes the images
+#   standby-postgres.sh FOLDER-OF-IMAGE [ROUNDS]      `standby-image.sh` makes the image
 # shellcheck source-path=SCRIPTDIR
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -9,8 +9,6 @@ folder=$(mktemp -d)
 . "$here/commands.sh"
 . "$here/standby-database.sh"
 
-transactions() { sql 'SELECT count(*) FROM pgbench_history'; }
-has_more_than() { [ "$(transactions)" -gt "$1" ]; }
 has_cut_after() { view ".standby.copy_at_ms > $1"; }
 
 # Each transaction of pgbench adds the same amount to four tables.
@@ -21,8 +19,7 @@ sums='SELECT count(DISTINCT s) FROM (SELECT sum(abalance) s FROM pgbench_account
 start_database "$1"
 try blixard update db --standby 5s
 for round in $(seq "${2:-20}"); do
-    try blixard exec db sh -c 'setsid pgbench -h 127.0.0.1 -n -c 2 -T 3000 >/dev/null 2>&1 &'
-    soon 300 has_more_than $(($(transactions) + 100))
+    start_load
     copied=$(transactions)
     soon 900 has_cut_after "$(date +%s%3N)"
     until_current
@@ -37,7 +34,7 @@ for round in $(seq "${2:-20}"); do
     bring_back "$source"
     # The diverged disks would fill the host.
     soon 300 sh -c 'blixard -o json volume ls --kept | jq -e "length == 2"'
-    for disk in $(blixard -o json volume ls --kept | jq -r '.[].id'); do try blixard volume rm --force "$disk"; done
+    try blixard volume rm --kept --force
 done
-try blixard exec db pg_amcheck -h 127.0.0.1 --install-missing --heapallindexed
+try blixard exec db pg_amcheck --install-missing --heapallindexed
 step "standby: the balances add up after each of $round failovers"

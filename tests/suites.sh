@@ -279,7 +279,7 @@ suite_disaster() {
 }
 
 suite_standby_postgres() {
-    build_images
+    sh tests/standby-image.sh "$work"
     in_lab --hosts 3 -- sh tests/standby-postgres.sh /opt/work "${ROUNDS:-20}"
 }
 
