@@ -25,6 +25,7 @@ const NOT_HERE: &[&str] = &[
     "POST P/vms/web:console",
     "POST P/vms/web:export",
     "POST P/volumes/data:export",
+    "POST P/saved-disks/data@a:read",
     "POST P/vms:check",
     "POST P/applications/shop:rollout",
     "POST P/applications/shop:acknowledge",

@@ -91,6 +91,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     (ANYONE, &["GET P/schedules", "GET P/schedules/none"]),
     ("uoaUOA", &["POST P/backups", "POST P/backups/none:verify", "DELETE P/backups/none"]),
     ("uoaUOA", &["POST P/backup-restores", "POST P/backup-restores/none:cancel"]),
+    ("uoaUOA", &["GET P/saved-disks/none", "POST P/saved-disks/none:read"]),
     ("uoaUOA", &["POST P/schedules", "PUT P/schedules/none", "DELETE P/schedules/none"]),
     ("uoaUOA", &["POST P/schedules/none:run", "POST P/schedules/none:pause", "POST P/schedules/none:resume"]),
     ("oa", &["PUT /v1/backup-targets/none", "DELETE /v1/backup-targets/none"]),
