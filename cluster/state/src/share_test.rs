@@ -105,17 +105,18 @@ fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
 fn the_folder_of_a_user_needs_no_declaration_and_keeps_its_owner_in_a_recovery() {
     let mut cluster = cluster();
     offer(&mut cluster, NodeId(1), "other", false);
+    let name = cluster.state.node(NodeId(1)).unwrap().name.clone();
     let mount = ShareMount {
         share: "folder-1".into(),
         path: "/a".into(),
-        node: Some("n1".into()),
+        node: Some(name.clone()),
         offer: Some(Offered { uid: 1000, from: "/home/ann/a".into() }),
         ..ShareMount::default()
     };
     let wanted = Attachments { shares: vec![mount.clone()], ..Attachments::default() };
     let nodes = |only| cluster.state.nodes_to_serve("default".into(), &wanted, only);
     assert_eq!(nodes(None), Ok(vec![NodeId(1)]));
-    let elsewhere = ShareRefusal::Elsewhere { path: "/home/ann/a".into(), node: "n1".into() };
+    let elsewhere = ShareRefusal::Elsewhere { path: "/home/ann/a".into(), node: name.clone() };
     assert_eq!(nodes(Some(NodeId(2))), Err(elsewhere));
 
     let mut command = create(1, "web");
@@ -126,7 +127,7 @@ fn the_folder_of_a_user_needs_no_declaration_and_keeps_its_owner_in_a_recovery()
     let plan = plan_for(&cluster.state, NodeId(1)).unwrap();
     assert!(!serde_json::to_string(&plan.vms[0].shares).unwrap().contains("/home"));
     let mut restored = Attachments::default();
-    adopt(&mut restored, &plan.vms[0].shares, Some("n1"));
+    adopt(&mut restored, &plan.vms[0].shares, Some(&name));
     let offer = Some(Offered { uid: 1000, from: String::new() });
     assert_eq!(restored.shares, [ShareMount { offer, ..mount }]);
 }

@@ -187,6 +187,9 @@ fn a_watch_names_backups_schedules_moves_rollouts_and_kept_disks_to_those_who_ma
     agent.offer_moves(Moves::Stuck);
     node.create(4, "web");
     let (_two, _other) = second(&node, Moves::Stuck);
+    // A VM can move before the mesh forms, but not while only its own node has joined it.
+    let is_in_mesh = |at: usize| node.get("/v1/cluster/mesh").json()["nodes"][at]["in_mesh"] == true;
+    node.until("both are in the mesh", || is_in_mesh(0) && is_in_mesh(1));
     until_movable(&node, "web");
     send("POST", "P/vms/web:migrate", json!({"id": id(5)}));
     agent.keep(KeptDisk { project: "default".into(), ..kept_disk(6, 7) });
