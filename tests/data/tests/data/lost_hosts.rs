@@ -149,7 +149,8 @@ fn copies_come_back_and_one_that_is_behind_only_with_the_command(c: &Cluster) {
     c.until(
         "blixard node losses n3 | grep -E 'default/db +copy on n[12] +the last .* no +the copy is behind'",
     );
-    c.until("blixard node ls | grep -E '^n3 .*(suspected|down)'");
+    // A host that is removed in the moment when it counts as down is not reported any more.
+    webhook.expect("host_lost", "node:n3", false);
     assert_eq!(c.host_of("db"), 3);
 
     c.says("blixard node rm --lost --yes n3", "copy on");
