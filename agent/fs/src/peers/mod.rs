@@ -70,7 +70,7 @@ struct Mount {
     granted: Vec<(Ticket, u64)>,
     claims: Claims,
     caches: Caches,
-    /// Until then, the watch wakes nobody.
+    /// Until then, events of the watch do not wake the daemon.
     watch_due: Option<Instant>,
     link: Link,
     pretence: Pretence,
