@@ -116,8 +116,8 @@ pub struct VmConfig {
     /// Receive the VM from another VMM instead of booting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incoming: Option<Incoming>,
-    /// Connected SEQPACKET socket. With it the VMM is a [spare](crate::spare): it prepares memory and vCPUs
-    /// from `restore`, and then waits for the configuration of a VM.
+    /// Connected SEQPACKET socket. With it the VMM is a [spare](crate::spare): it prepares what it can, also
+    /// the memory of a template in `restore`, and then waits for the configuration of a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<DescriptorName>,
     /// Record writes for a [standby](crate::standby) from the start.
@@ -169,6 +169,11 @@ impl VmConfig {
     /// Whether the VM starts from a [template](crate::template).
     pub fn is_warm(&self) -> bool {
         self.restore.as_ref().is_some_and(|restore| restore.template)
+    }
+
+    /// Whether a [spare](crate::spare) without a template can run the VM.
+    pub fn fits_blank_spare(&self) -> bool {
+        self.passthrough.is_none() && self.pmem.is_empty() && !self.memory.write_rings
     }
 }
 

@@ -1,11 +1,13 @@
-//! Spare VMMs: processes that prepare the memory of a [template](crate::template) before a VM needs it.
+//! Spare VMMs: processes that are confined and have a VM in the kernel before a guest needs it. A spare with a
+//! [template](crate::template) also prepares its memory, and runs only warm VMs of it. A *blank* spare runs
+//! any VM that [fits](crate::VmConfig::fits_blank_spare).
 //!
 //! A VMM is a spare if its configuration has [`handover`](crate::VmConfig::handover). That socket carries one
 //! message in each direction:
 //!
 //! 1. The spare sends [`READY`] when it is prepared.
-//! 2. The agent sends [`RUN`] with the descriptors of a warm VM of the same template, followed by a file with
-//!    its configuration. The configuration numbers the descriptors in their order, from [`FIRST_NUMBER`].
+//! 2. The agent sends [`RUN`] with the descriptors of the VM, followed by a file with its configuration. The
+//!    configuration numbers the descriptors in their order, from [`FIRST_NUMBER`].
 //!    After the word come 8 bytes in little-endian order: the `RLIMIT_FSIZE` that the spare must set.
 //!
 //! From then on the process behaves like any other VMM. If the socket is closed before that, it exits.

@@ -88,8 +88,9 @@ impl VmConfig {
             "excludes kernel, initramfs and restore".into()
         })?;
         let is_tracked = self.memory.track_writes || self.memory.write_rings;
-        check(self.handover.is_none() || (self.is_warm() && !is_tracked), "handover", || {
-            "needs restore.template, and excludes memory.track_writes and memory.write_rings".into()
+        let is_blank = !has_other_source && self.incoming.is_none();
+        check(self.handover.is_none() || ((is_blank || self.is_warm()) && !is_tracked), "handover", || {
+            "excludes every source but a template, memory.track_writes and memory.write_rings".into()
         })?;
         self.validate_file_systems()?;
         self.validate_passthrough()?;
@@ -162,6 +163,7 @@ impl VmConfig {
         match (&self.restore, &self.incoming) {
             (Some(restore), _) => uses.extend(restore.descriptor_uses()),
             (None, Some(incoming)) => uses.push(("incoming.stream".to_owned(), &incoming.stream)),
+            (None, None) if self.handover.is_some() => {}
             (None, None) => uses.push(("kernel".to_owned(), &self.kernel)),
         }
         let optional = [
