@@ -57,6 +57,7 @@ mod quotas;
 pub(crate) mod rates;
 mod recovery;
 mod reply;
+mod reported_room;
 mod rollout_view;
 mod rollouts;
 pub(crate) mod saved_disk;

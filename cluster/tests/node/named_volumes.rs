@@ -37,7 +37,6 @@ fn suggestion(answer: &Answer) -> String {
 #[test]
 fn the_refusal_of_a_volume_that_is_too_large_for_its_node_is_about_the_volume() {
     let (node, _agent) = Node::with_agent(Manner::Prompt);
-    node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
     // The host has 1 TiB, and volumes may have ten times that together.
     let huge: u64 = 16 << 20;
     let make = |number, name: &str, size_mib: u64| {
@@ -124,6 +123,17 @@ fn wrong_volumes_are_refused_with_all_reasons() {
         assert_eq!(answer.status, 422, "{mounts}: {}", answer.text());
     }
     assert_eq!(node.get(VOLUMES).json()["items"], json!([]), "a refused VM leaves no volumes");
+}
+
+#[test]
+fn a_volume_waits_for_the_first_report_of_its_node() {
+    let node = Node::alone();
+    let body = json!({ "id": id(1), "name": "data", "size_mib": 16, "import": true });
+    let early = node.post(VOLUMES, &body);
+    assert_eq!((early.status, suggestion(&early).contains("agents run")), (507, true), "{}", early.text());
+    let _agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
+    node.until("the agent is known", || node.get("/v1/health").json()["agent"] == true);
+    assert_eq!(node.post(VOLUMES, &body).status, 201);
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! Places new VMs.
 
-use std::time::Duration;
-
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{
     PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RankedNode, RefusedBy, Restart,
@@ -13,14 +11,13 @@ use blixard_policy::Action;
 
 use super::vm_network;
 use crate::operations::authz::Grant;
+use crate::operations::reported_room::Reports;
 use crate::operations::vm_admission::{Admitted, Begin};
 use crate::operations::{Api, Failure};
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::state::{Answer, Command, Expected, Key, MountNeeds, NodeId, Refusal, Resource, scheduling};
 use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
-/// Longest wait for nodes that have not reported their capacity.
-const REPORT_MAX: Duration = Duration::from_secs(3);
 /// How often a placement is tried, if it no longer fits when it is applied.
 const TRIES_MAX: usize = 5;
 /// Most nodes whose scores an explanation lists.
@@ -146,12 +143,9 @@ impl Api {
         project: &ProjectStr,
         (spec, attachments): (&VmSpec, &Attachments),
     ) -> Result<(NodeId, Vec<blixard_api::VmId>), Failure> {
-        let timeout = tokio::time::sleep(REPORT_MAX);
-        tokio::pin!(timeout);
-        let mut revisions = self.consensus.replica().revisions();
+        let mut reports = Reports::new(self);
         let mut caught_up = false;
         loop {
-            revisions.mark_unchanged();
             // A repeated request gets its VM, whatever room there is now.
             if let Some(node) = self.consensus.replica().state().vm(id).map(|vm| vm.node) {
                 return Ok((node, Vec::new()));
@@ -178,17 +172,8 @@ impl Api {
                 caught_up = true;
                 continue;
             }
-            let refusal = || no_room(&self.consensus.replica().state(), &plan, project, spec, &why);
-            if !why.refused.contains_key(&Reason::UnknownCapacity) {
-                return Err(refusal());
-            }
-            tokio::select! {
-                biased;
-                changed = revisions.changed() => if changed.is_err() {
-                    return Err(Failure::unavailable("this node is stopping"));
-                },
-                () = self.stop.cancelled() => return Err(Failure::unavailable("this node is stopping")),
-                () = &mut timeout => return Err(refusal()),
+            if !reports.may_change(&why).await? {
+                return Err(no_room(&self.consensus.replica().state(), &plan, project, spec, &why));
             }
         }
     }

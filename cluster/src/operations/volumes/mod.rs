@@ -19,9 +19,10 @@ use http::StatusCode;
 use super::authz::Grant;
 use super::error::detail;
 use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
+use super::reported_room::Reports;
 use super::vms::validate;
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, lookup, storages};
-use crate::scheduler::{self, Data, Decision, Size};
+use crate::scheduler::{self, Data, Decision, Reason, Size};
 use crate::state::storage::StorageRefusal;
 use crate::state::{
     Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
@@ -407,12 +408,20 @@ impl Api {
             return Ok(node);
         }
         self.catch_up().await?;
-        match place() {
-            Decision::Place { node, .. } => Ok(node),
-            Decision::Refused(_) => {
-                Err(Failure::no_capacity(format!("no node has {size_mib} MiB of disk for the volume"))
-                    .suggest("remove volumes and VMs that are no longer needed: blixard volume ls"))
+        let mut reports = Reports::new(self);
+        let why = loop {
+            match place() {
+                Decision::Place { node, .. } => return Ok(node),
+                Decision::Refused(why) if !reports.may_change(&why).await? => break why,
+                Decision::Refused(_) => {}
             }
-        }
+        };
+        Err(if why.refused.contains_key(&Reason::UnknownCapacity) {
+            Failure::no_capacity(format!("no node is known to have {size_mib} MiB of disk for the volume"))
+                .suggest("check whether the agents run: blixard node ls")
+        } else {
+            Failure::no_capacity(format!("no node has {size_mib} MiB of disk for the volume"))
+                .suggest("remove volumes and VMs that are no longer needed: blixard volume ls")
+        })
     }
 }

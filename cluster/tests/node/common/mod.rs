@@ -82,6 +82,7 @@ impl Node {
         let agent = SimAgent::start(&node.agent_socket(), manner).unwrap();
         node.add_content();
         node.until("the agent is known", || node.get("/v1/health").json()["agent"] == true);
+        node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
         (node, agent)
     }
 
