@@ -2,7 +2,7 @@
 //! that is restored from one starts *warm*; one that boots starts *cold*.
 //!
 //! ```text
-//!  template   kernel boots with TEMPLATE_WORD ─► init loads modules ─► Booted ─► snapshot
+//!  template   kernel boots with TEMPLATE_WORD ─► init loads modules, reads ahead ─► Booted ─► snapshot
 //!  warm VM    restore ─► Restored ─► init takes over the devices ─► Waiting ─► Assignment ─► as after a boot
 //! ```
 
@@ -16,9 +16,15 @@ pub const TEMPLATE_WORD: &str = "blixard.template";
 pub const COLD_WORD: &str = "blixard.cold";
 /// Begins the words of a command line that are meant for init. Linux ignores them.
 const INIT_PREFIX: &str = "blixard.";
-/// Size in bytes of each disk of a template. No file system is this small, so init can tell when the kernel
-/// has noticed the disks of the VM.
+/// Size in bytes of the disks of a template that each VM replaces. No file system is this small, so init can
+/// tell when the kernel has noticed the disks of the VM.
 pub const PLACEHOLDER_BYTES: u64 = 512;
+/// Begins the serial number of a template's disk with the image of all its VMs. The file system follows.
+pub const IMAGE_SERIAL: &str = "image-";
+/// Serial number of a template's disk with the kernel's modules.
+pub const MODULES_SERIAL: &str = "modules";
+/// MTU of the nics of a template. Their driver allows no larger one until it is bound again.
+pub const MTU: u16 = 1500;
 
 /// The agent's finding about its templates. `blixard doctor --try` reads it to learn why a VM has booted.
 pub mod finding {
