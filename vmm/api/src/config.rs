@@ -270,7 +270,7 @@ pub struct NicConfig {
     /// frames itself, and rate limits are not possible.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vhost: Vec<DescriptorName>,
-    /// Hardware address, unicast. A nic without a TAP may have zeros, which Linux takes for none.
+    /// Hardware address, unicast.
     pub mac: MacAddr,
     /// Largest packet the guest may send, in bytes (virtio-net MTU).
     #[serde(default = "mtu_default")]

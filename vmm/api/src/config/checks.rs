@@ -215,8 +215,7 @@ impl VmConfig {
 
 impl NicConfig {
     fn validate(&self, field: &str) -> Result<(), ConfigError> {
-        let is_valid = self.mac.is_unicast() || (self.tap.is_empty() && self.mac.0 == [0; 6]);
-        check(is_valid, &format!("{field}.mac"), || "not a unicast address".into())?;
+        check(self.mac.is_unicast(), &format!("{field}.mac"), || "not a unicast address".into())?;
         check(self.mtu >= 68, &format!("{field}.mtu"), || "less than 68 bytes (RFC 791)".into())?;
         let pairs = 1 + self.more_taps.len();
         check(pairs <= QUEUE_PAIRS_MAX, &format!("{field}.more_taps"), || {
