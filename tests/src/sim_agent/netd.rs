@@ -28,7 +28,9 @@ impl SimNetd {
             self.wholes += 1;
         }
         if update.base.is_none() || update.base == self.number {
-            self.entries.retain(|key, _| !update.remove.contains(key));
+            for key in &update.remove {
+                self.entries.remove(key);
+            }
             self.entries.extend(update.put.into_iter().map(|entry| (entry.key(), entry)));
             self.number = Some(update.number);
         }
