@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotMade};
+use blixard_vmm_api::spare::PROCESS_NAME;
 use blixard_vmm_api::{ExitReason, VmConfig};
 use vm_memory::{Bytes, GuestAddress};
 
@@ -28,10 +29,11 @@ use crate::snapshot::restore::Restore;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::save::{self, AddSection, ProcessorState, SaveError};
 use crate::snapshot::working_set::WorkingSet;
+use crate::spare::Release;
 use crate::times::{Moment, Times};
 use crate::vcpu_stats::VcpuStats;
 use crate::worker::{Kvm, Machine, Processor};
-use crate::{boot, extras};
+use crate::{boot, extras, own_process};
 
 /// The section of a state file with the result of [`Emulator::save`].
 const SECTION: &str = "emulator";
@@ -88,23 +90,43 @@ pub type Create<'a> = &'a dyn Fn(Parts<'_>) -> io::Result<Box<dyn Emulator>>;
 /// Nothing else in the process owns `config` or the descriptors that it names.
 pub unsafe fn run(config: RawFd, signal: Arc<dyn Signal>, create: Create<'_>) -> End {
     let times = Arc::new(Times::default());
-    times.note(Moment::ProcessStart);
-    process::set_name();
-    let config = match process::read_config(config) {
-        Ok(config) => config,
+    let (config, given, release) = match process::read_config(config) {
+        // SAFETY: the caller gives them up, and a valid configuration has no number twice.
+        Ok(config) => match unsafe { Descriptors::inherit(&config.descriptors) } {
+            Ok(given) => match vm_of(config, given, &times) {
+                Ok(vm) => vm,
+                Err(reason) => return End::refused(reason),
+            },
+            Err(error) => return End::refused(StartError::from(error).exit_reason()),
+        },
         Err(detail) => return End::refused(ExitReason::BadConfig { detail }),
     };
-    if config.handover.is_some() || extras::needed_for(&config).is_some() {
-        let detail = "spare VMMs, pmem and memory.write_rings need KVM".into();
-        return End::refused(ExitReason::BadConfig { detail });
+    if extras::needed_for(&config).is_some() {
+        return End::refused(ExitReason::BadConfig { detail: "pmem and memory.write_rings need KVM".into() });
     }
-    // SAFETY: the caller gives them up, and a valid configuration has no number twice.
-    match unsafe { Descriptors::inherit(&config.descriptors) } {
-        Ok(given) => {
-            process::run_machine(config, given, |config, given| start(config, given, times, signal, create))
-        }
-        Err(error) => End::refused(StartError::from(error).exit_reason()),
-    }
+    process::run_machine(config, given, |config, given| {
+        let running = start(config, given, times.clone(), signal, create)?;
+        release.into_iter().for_each(Release::wait);
+        times.note(Moment::VcpuStart);
+        Ok(running)
+    })
+}
+
+/// The VM that the process runs. A spare prepares nothing, and waits for it.
+fn vm_of(
+    config: VmConfig,
+    mut given: Descriptors,
+    times: &Times,
+) -> Result<(VmConfig, Descriptors, Option<Release>), ExitReason> {
+    let Some(name) = &config.handover else {
+        times.note(Moment::ProcessStart);
+        process::set_name();
+        return Ok((config, given, None));
+    };
+    own_process::rename(PROCESS_NAME);
+    let socket = given.take(name).map_err(|error| StartError::from(error).exit_reason())?;
+    drop(given);
+    process::receive_vm(socket, times).map(|(config, given, release)| (config, given, Some(release)))
 }
 
 fn start(
@@ -158,7 +180,6 @@ fn start(
     let emulator = create(Parts { config, kvm, memory, bus: machine.bus.clone(), devices, begin });
     machine.processor.emulator =
         Some(emulator.map_err(|source| StartError::Set { what: "the emulator", source })?);
-    machine.bus.times.note(Moment::VcpuStart);
     Ok(Running(worker))
 }
 

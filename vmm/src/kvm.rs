@@ -49,9 +49,33 @@ fn failed(call: &'static str) -> impl FnOnce(kvm_ioctls::Error) -> KvmError {
     move |source| KvmError::Call { call, source }
 }
 
+/// Takes over a descriptor of `/dev/kvm`.
+///
+/// # Errors
+/// It is another file.
+pub fn open(kvm: OwnedFd) -> Result<Arc<Kvm>, KvmError> {
+    // SAFETY: ownership of the descriptor moves from `kvm` to the new value.
+    let kvm = unsafe { Kvm::from_raw_fd(kvm.into_raw_fd()) };
+    let version = kvm.get_api_version();
+    if u32::try_from(version) != Ok(KVM_API_VERSION) {
+        return Err(KvmError::Version(version));
+    }
+    Ok(Arc::new(kvm))
+}
+
+/// The CPUID that this host can offer to a guest with one vCPU.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn cpuid(kvm: &Kvm) -> Result<Template, KvmError> {
+    let supported =
+        kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(failed("KVM_GET_SUPPORTED_CPUID"))?;
+    Ok(Template::new(supported.as_slice(), 1, kvm.check_extension(Cap::TscDeadlineTimer)))
+}
+
 /// A VM without vCPUs.
 pub struct Vm {
-    kvm: Kvm,
+    kvm: Arc<Kvm>,
     fd: Arc<VmFd>,
     rings: Option<Arc<dyn WriteRings>>,
 }
@@ -60,14 +84,8 @@ impl Vm {
     /// Creates a VM. KVM emulates its local APICs, and this process its I/O APIC.
     ///
     /// # Errors
-    /// The descriptor is not `/dev/kvm`, or the kernel lacks something.
-    pub fn new(kvm: OwnedFd) -> Result<Self, KvmError> {
-        // SAFETY: ownership of the descriptor moves from `kvm` to the new value.
-        let kvm = unsafe { Kvm::from_raw_fd(kvm.into_raw_fd()) };
-        let version = kvm.get_api_version();
-        if u32::try_from(version) != Ok(KVM_API_VERSION) {
-            return Err(KvmError::Version(version));
-        }
+    /// The kernel lacks something.
+    pub fn new(kvm: Arc<Kvm>) -> Result<Self, KvmError> {
         let fd = loop {
             match kvm.create_vm() {
                 // The kernel locks all mappings of the process for a moment, and gives up when a signal
@@ -112,10 +130,23 @@ impl Vm {
                 // The address is only a number here. The conversion is lossless, but has no safe function.
                 userspace_addr: region.get_mmap().as_ptr().addr() as u64,
             };
-            // SAFETY: the range is the whole mapping of `region`, which the caller keeps for the life of the
-            // process: `GuestMemory` is shared by everything that runs until exit. Slots do not overlap,
+            // SAFETY: the range is the whole mapping of `region`, which the caller keeps as long as the
+            // slot: `GuestMemory` is shared by everything that runs until exit. Slots do not overlap,
             // since regions do not.
             unsafe { self.fd.set_user_memory_region(slot) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+        }
+        Ok(())
+    }
+
+    /// Takes the memory away from a VM whose vCPUs have not run.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn remove_memory(&self, memory: &GuestMemory) -> Result<(), KvmError> {
+        for (slot, _) in (0..).zip(memory.iter()) {
+            let empty = kvm_userspace_memory_region { slot, ..Default::default() };
+            // SAFETY: a size of 0 deletes the slot, so the kernel gets no memory.
+            unsafe { self.fd.set_user_memory_region(empty) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
         }
         Ok(())
     }
@@ -154,17 +185,6 @@ impl Vm {
         // SAFETY: no reference to the content of the mapping exists here, and when the mapping goes with its
         // device, the kernel removes it from the VM. It lies above memory and all earlier slots.
         unsafe { self.fd.set_user_memory_region(slot) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
-    }
-
-    /// The CPUID that this host can offer to guests.
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub fn cpuid(&self, vcpus: u8) -> Result<Template, KvmError> {
-        let supported =
-            self.kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(failed("KVM_GET_SUPPORTED_CPUID"))?;
-        let deadline = self.fd.check_extension(Cap::TscDeadlineTimer);
-        Ok(Template::new(supported.as_slice(), vcpus, deadline))
     }
 
     /// The promises of `IA32_ARCH_CAPABILITIES` that this host keeps.
@@ -255,8 +275,8 @@ impl Vm {
 /// # Errors
 /// The descriptor is not `/dev/kvm`, or the kernel refuses.
 pub fn host_baseline(kvm: OwnedFd) -> Result<CpuBaseline, KvmError> {
-    let vm = Vm::new(kvm)?;
-    let template = vm.cpuid(1)?;
+    let vm = Vm::new(open(kvm)?)?;
+    let template = cpuid(&vm.kvm)?;
     let arch_capabilities = if template.has_arch_capabilities() { vm.offered_capabilities()? } else { None };
     Ok(CpuBaseline { arch_capabilities, ..template.baseline() })
 }
@@ -266,6 +286,6 @@ pub fn host_baseline(kvm: OwnedFd) -> Result<CpuBaseline, KvmError> {
 /// # Errors
 /// The descriptor is not `/dev/kvm`, or the kernel refuses.
 pub fn all_host_features(kvm: OwnedFd) -> Result<CpuBaseline, KvmError> {
-    let vm = Vm::new(kvm)?;
-    Ok(CpuBaseline { arch_capabilities: Some(vm.arch_capabilities()?.unwrap_or(0)), ..vm.cpuid(1)?.all() })
+    let vm = Vm::new(open(kvm)?)?;
+    Ok(CpuBaseline { arch_capabilities: Some(vm.arch_capabilities()?.unwrap_or(0)), ..cpuid(&vm.kvm)?.all() })
 }

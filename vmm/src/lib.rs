@@ -61,6 +61,7 @@ mod machine;
 mod mailbox;
 mod memory;
 mod migration;
+mod own_process;
 mod pci;
 mod poll;
 mod spare;

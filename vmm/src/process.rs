@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use blixard_vmm_api::changes::Changes;
@@ -23,7 +23,9 @@ use crate::descriptors::Descriptors;
 use crate::extras::Extras;
 use crate::machine::{Assembled, Running, StartError};
 use crate::migration::receiver;
-use crate::spare::{self, Spare, SpareError};
+use crate::own_process::rename;
+pub use crate::own_process::{exit, set_name};
+use crate::spare::{self, Release, Spare};
 use crate::times::{Moment, Times};
 use crate::worker::Processor;
 use crate::{flight, probe, sandbox};
@@ -53,22 +55,6 @@ pub unsafe fn begin(argc: c_int, argv: *const *const c_char) -> (Arc<Times>, Vec
         })
         .collect();
     (times, arguments)
-}
-
-/// Ends the process without releasing memory and descriptors, because the kernel does that at once.
-pub fn exit(code: u8) -> ! {
-    // SAFETY: it ends the process. No output is lost, because every buffer in use is flushed after each line.
-    unsafe { libc::_exit(code.into()) }
-}
-
-/// Sets the name of the process, which is otherwise that of the file or descriptor that was executed.
-pub fn set_name() {
-    rename(c"blixard-vmm");
-}
-
-fn rename(name: &CStr) {
-    // SAFETY: PR_SET_NAME reads a NUL-terminated string, and changes nothing but the name.
-    unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
 }
 
 /// Writes text for people. Errors are ignored: a closed terminal must not make the program fail.
@@ -175,19 +161,25 @@ fn run_config(fd: RawFd, times: Arc<Times>, extras: Option<&Extras>) -> End {
 fn run_spare(config: &VmConfig, mut given: Descriptors) -> Result<End, StartError> {
     rename(PROCESS_NAME);
     let socket = given.take(config.handover.as_deref().unwrap_or_default())?;
-    let mut spare = Spare::prepare(config, given)?;
-    let Some(vm) = spare::wait_for_vm(socket).map_err(SpareError::Handover)? else { exit(0) };
-    spare.file_bytes_max = Some(vm.file_bytes_max);
+    let spare = Spare::prepare(config, given)?;
     let times = Arc::new(Times::default());
-    times.note(Moment::ProcessStart);
-    set_name();
-    Ok(match parse_config(vm.config) {
-        Ok(config) => {
-            let given = Descriptors::received(&config.descriptors, vm.descriptors);
-            run_with(Some(spare), config, given, times, None, false)
-        }
-        Err(detail) => End::refused(ExitReason::BadConfig { detail }),
+    Ok(match receive_vm(socket, &times) {
+        Ok((config, given, release)) => run_with(Some((spare, release)), config, given, times, None, false),
+        Err(reason) => End::refused(reason),
     })
+}
+
+/// Waits for the VM of a spare. Returns its configuration, its descriptors, and what lets it run.
+pub(crate) fn receive_vm(
+    socket: OwnedFd,
+    times: &Times,
+) -> Result<(VmConfig, Descriptors, Release), ExitReason> {
+    let received = spare::wait_for_vm(socket).map_err(StartError::from);
+    let Some(vm) = received.map_err(|error| error.exit_reason())? else { exit(0) };
+    times.note(Moment::ProcessStart);
+    let config = parse_config(vm.config).map_err(|detail| ExitReason::BadConfig { detail })?;
+    let given = Descriptors::received(&config.descriptors, vm.descriptors);
+    Ok((config, given, vm.release))
 }
 
 // Out of line, so that its stack is released with that of the start.
@@ -235,7 +227,7 @@ pub fn run(
 }
 
 fn run_with(
-    spare: Option<Box<Spare>>,
+    spare: Option<(Box<Spare>, Release)>,
     config: VmConfig,
     given: Descriptors,
     times: Arc<Times>,
@@ -301,14 +293,15 @@ pub(crate) fn run_machine<P: Processor>(
 /// Builds the VM. This is a frame of its own, so that [`give_back_stack`] can release it.
 #[inline(never)]
 fn start(
-    spare: Option<Box<Spare>>,
+    spare: Option<(Box<Spare>, Release)>,
     config: &VmConfig,
     given: Descriptors,
     times: Arc<Times>,
     extras: Option<&Extras>,
     log_only: bool,
 ) -> Result<Running, StartError> {
-    Assembled::new(config, given, times, extras, spare)?.load()?.start(log_only)
+    let (spare, release) = spare.unzip();
+    Assembled::new(config, given, times, extras, spare, log_only)?.load()?.start(release, log_only)
 }
 
 /// Releases the stack pages that only reading the configuration and building the VM needed. Each VM would

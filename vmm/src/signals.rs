@@ -3,8 +3,8 @@
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
-/// Blocks SIGTERM and SIGINT and returns a descriptor that reports them, so that they end the VM in order.
-pub(crate) fn block_signals() -> io::Result<OwnedFd> {
+/// Blocks SIGTERM and SIGINT for this thread and those that it starts. Returns their set.
+pub(crate) fn block() -> io::Result<libc::sigset_t> {
     let mut set = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: the pointer is to memory of the right size, which the call fills.
     unsafe { libc::sigemptyset(set.as_mut_ptr()) };
@@ -18,6 +18,12 @@ pub(crate) fn block_signals() -> io::Result<OwnedFd> {
     if unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) } != 0 {
         return Err(io::Error::last_os_error());
     }
+    Ok(set)
+}
+
+/// Blocks SIGTERM and SIGINT and returns a descriptor that reports them, so that they end the VM in order.
+pub(crate) fn block_signals() -> io::Result<OwnedFd> {
+    let set = block()?;
     // SAFETY: the set is initialised; -1 asks for a new descriptor.
     let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
     if fd < 0 {

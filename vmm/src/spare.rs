@@ -1,21 +1,21 @@
 //! A [spare VMM](blixard_vmm_api::spare): prepares memory and vCPUs, and waits for the VM that it will run.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use blixard_vmm_api::VmConfig;
 use blixard_vmm_api::snapshot::MemoryConfig;
-use blixard_vmm_api::spare::{DESCRIPTORS_MAX, READY, RUN};
+use blixard_vmm_api::spare::{DESCRIPTORS_MAX, GO, READY, RUN};
 
 use crate::arch::x86_64::prefault::{self, PrefaultError};
 use crate::descriptors::Descriptors;
+use crate::devices::generation;
 use crate::machine::{Board, Source};
 use crate::memory::pages;
 use crate::poll::{Owner, Poll};
 use crate::snapshot::Id;
-use crate::vcpu_thread::WaitingThread;
-use crate::{StartError, fd_passing, signals};
+use crate::{StartError, fd_passing, own_process, signals};
 
 /// Why a spare does not run a VM.
 #[derive(Debug, thiserror::Error)]
@@ -23,9 +23,6 @@ pub enum SpareError {
     /// The nested page tables cannot be filled.
     #[error("cannot map the pages of the template into the guest")]
     Prefault(#[from] PrefaultError),
-    /// The host refuses a thread.
-    #[error("cannot start the thread of the first vCPU")]
-    Thread(#[source] io::Error),
     /// The socket has failed, or its message is wrong.
     #[error("cannot receive the VM")]
     Handover(#[source] io::Error),
@@ -33,54 +30,66 @@ pub enum SpareError {
     #[error("cannot limit the size of files")]
     Limit(#[source] io::Error),
     /// The VM does not fit what was prepared.
-    #[error("the VM needs another template or none, other memory options, a CPU baseline or pmem")]
+    #[error("the VM needs another template or none, other memory options, a CPU baseline or more devices")]
     Differs,
 }
 
 /// What a spare has prepared.
 pub struct Spare {
-    memory: MemoryConfig,
-    template: Id,
+    /// Size in MiB and kind of its memory.
+    memory: (u32, MemoryConfig),
+    /// `None` for a blank spare.
+    template: Option<Id>,
     board: Board,
-    /// The limit that came with the VM.
-    pub(crate) file_bytes_max: Option<u64>,
 }
 
 impl Spare {
-    /// Creates the VM in the kernel, and maps the pages of the template into it.
+    /// Creates the VM in the kernel, and maps the pages of the template into it, if there is one.
     ///
     /// # Errors
     /// The template is refused, or the host lacks something.
     pub(crate) fn prepare(config: &VmConfig, mut given: Descriptors) -> Result<Box<Self>, StartError> {
-        let source = Source::new(config, &mut given)?;
-        let mut board = Board::new(config, &mut given, &source, None)?;
-        let mut vcpus = board.vcpus.into_iter();
-        let (Source::Snapshot(mut restore), Some(mut first)) = (source, vcpus.next()) else {
-            return Err(SpareError::Differs.into());
-        };
-        restore.set_first_features(&board.vm, &first, &board.template)?;
-        // A read of anonymous memory would map the huge zero page, which the guest's first write splits.
-        let pages = pages::overlap(restore.touched(), &board.ram.mapped());
-        let memory = board.ram.memory().clone();
-        // The thread inherits the signal mask.
-        signals::block_signals().map_err(SpareError::Thread)?;
-        let work = move || prefault::run(&mut first, &memory, &pages).map(|()| first);
-        let (thread, first) = WaitingThread::start(work).map_err(SpareError::Thread)?;
-        board.vcpus = std::iter::once(first.map_err(SpareError::from)?).chain(vcpus).collect();
-        board.first_thread = Some(thread);
-        Ok(Box::new(Self { memory: config.memory, template: restore.id(), board, file_bytes_max: None }))
+        let source = config.is_warm().then(|| Source::new(config, &mut given)).transpose()?;
+        let mut board = Board::new(config, &mut given, source.as_ref(), None, false)?;
+        let mut template = None;
+        if let Some(Source::Snapshot(mut restore)) = source {
+            board.complete(config)?;
+            let mut vcpus = board.vcpus.into_iter();
+            let first = vcpus.next().ok_or(SpareError::Differs)?;
+            restore.set_first_features(&board.vm, &first, &board.template)?;
+            // A read of anonymous memory would map the huge zero page, which the guest's first write splits.
+            let pages = pages::overlap(restore.touched(), &board.ram.mapped());
+            let first = prefault::run(first, &board.first_thread, board.ram.memory(), pages);
+            board.vcpus = std::iter::once(first.map_err(SpareError::from)?).chain(vcpus).collect();
+            (board.first_has_run, template) = (true, Some(restore.id()));
+        } else {
+            // The kernel clears the huge page with the boot structures now, instead of during the start.
+            generation::renew(board.ram.memory())?;
+        }
+        Ok(Box::new(Self { memory: (config.memory_mib, config.memory), template, board }))
     }
 
-    /// Gives the prepared parts to a VM. Opening `source` has checked its vCPUs and memory size.
+    /// Gives the prepared parts to a VM. A blank spare replaces memory that does not fit.
     ///
     /// # Errors
-    /// [`SpareError::Differs`] or [`SpareError::Limit`].
-    pub(crate) fn into_board(self, config: &VmConfig, source: &Source) -> Result<Board, SpareError> {
-        self.file_bytes_max.map_or(Ok(()), limit_file_bytes).map_err(SpareError::Limit)?;
-        let is_same = matches!(source, Source::Snapshot(restore) if restore.id() == self.template);
-        let is_plain = config.is_warm() && config.cpu.is_none() && config.pmem.is_empty();
-        let fits = is_same && is_plain && config.memory == self.memory;
-        fits.then_some(self.board).ok_or(SpareError::Differs)
+    /// [`SpareError::Differs`], or the host lacks memory.
+    pub(crate) fn into_board(
+        mut self,
+        config: &VmConfig,
+        given: &mut Descriptors,
+        source: &Source,
+    ) -> Result<Board, StartError> {
+        let has_memory = (config.memory_mib, config.memory) == self.memory && config.file_systems.is_empty();
+        let is_plain = has_memory && config.is_warm() && config.cpu.is_none();
+        match (self.template, source) {
+            _ if !config.fits_blank_spare() => return Err(SpareError::Differs.into()),
+            (None, Source::Kernel(_)) if has_memory => {}
+            (None, _) => self.board.replace_memory(config, given, source)?,
+            // Opening the snapshot has checked the number of vCPUs.
+            (Some(id), Source::Snapshot(restore)) if is_plain && restore.id() == id => {}
+            (Some(_), _) => return Err(SpareError::Differs.into()),
+        }
+        Ok(self.board)
     }
 }
 
@@ -101,16 +110,36 @@ pub struct Handover {
     pub config: File,
     /// The descriptors that the configuration names.
     pub descriptors: Vec<OwnedFd>,
-    /// The limit on file sizes.
-    pub file_bytes_max: u64,
+    /// Tells when the guest may run.
+    pub release: Release,
+}
+
+/// The socket of a spare that has its VM, and must not run it yet.
+pub struct Release(File);
+
+impl Release {
+    /// Waits for [`GO`], and gives the process the name of a VMM. Without that message the process ends.
+    pub fn wait(mut self) {
+        let mut text = [0; GO.len()];
+        if self.0.read_exact(&mut text).is_err() || text != GO {
+            own_process::exit(0);
+        }
+        own_process::set_name();
+    }
 }
 
 /// Tells the agent that the spare is ready, and waits for a VM. Returns `None` if the agent has closed the
 /// socket or a signal asks the process to end.
 ///
 /// # Errors
-/// The socket has failed, or the message is wrong.
-pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<Handover>> {
+/// The socket has failed, the message is wrong, or its limit is refused.
+pub fn wait_for_vm(socket: OwnedFd) -> Result<Option<Handover>, SpareError> {
+    let Some((vm, file_bytes_max)) = receive(socket).map_err(SpareError::Handover)? else { return Ok(None) };
+    limit_file_bytes(file_bytes_max).map_err(SpareError::Limit)?;
+    Ok(Some(vm))
+}
+
+fn receive(socket: OwnedFd) -> io::Result<Option<(Handover, u64)>> {
     let mut poll = Poll::new()?;
     poll.add(Owner::Control, socket.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
     let signals = signals::block_signals()?;
@@ -134,7 +163,8 @@ pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<Handover>> {
     match (message.descriptors.pop(), file_bytes_max) {
         (None, _) if message.length == 0 => Ok(None),
         (Some(config), Some(file_bytes_max)) if !message.too_many => {
-            Ok(Some(Handover { config: config.into(), descriptors: message.descriptors, file_bytes_max }))
+            let (descriptors, release) = (message.descriptors, Release(socket.into()));
+            Ok(Some((Handover { config: config.into(), descriptors, release }, file_bytes_max)))
         }
         _ => Err(io::ErrorKind::InvalidData.into()),
     }

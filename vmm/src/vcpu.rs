@@ -24,10 +24,10 @@ use crate::flight::{self, Subject};
 use crate::gate::Gate;
 use crate::mailbox::Message;
 use crate::memory::rings::WriteRings;
-use crate::sandbox::{self, SandboxError};
+use crate::sandbox::SandboxError;
 use crate::times::Moment;
 use crate::vcpu_stats::VcpuStats;
-use crate::vcpu_thread::{self, WaitingThread};
+use crate::vcpu_thread::WaitingThread;
 
 /// Why a vCPU cannot be started or saved.
 #[derive(Debug, thiserror::Error)]
@@ -54,15 +54,6 @@ pub enum VcpuError {
         /// The system's error.
         #[source]
         source: io::Error,
-    },
-    /// Its filter cannot be applied.
-    #[error("vCPU {index}")]
-    Sandbox {
-        /// Which vCPU.
-        index: u8,
-        /// What went wrong.
-        #[source]
-        source: SandboxError,
     },
     /// It does not accept what the CPU baseline promises.
     #[error("vCPU {index}")]
@@ -129,13 +120,26 @@ pub fn catch_kicks() -> Result<(), VcpuError> {
 /// The state of a vCPU, or why it cannot be read.
 type Saved = Result<Box<VcpuState>, VcpuError>;
 
-/// How a vCPU starts.
-#[derive(Clone)]
-pub enum Begin {
-    /// At the entry point of a kernel.
-    Kernel(Arc<Template>, Entry),
-    /// From restored state, which it already has.
-    Restored,
+/// Prepares the vCPUs of a guest that boots. The first one enters the kernel.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn set_up(fds: &[VcpuFd], template: &Template, entry: Entry) -> Result<(), VcpuError> {
+    for (index, fd) in (0..).zip(fds) {
+        let failed = |call| move |source| VcpuError::State { index, call, source };
+        let list = |_| VcpuError::List(index);
+        fd.set_cpuid2(&template.for_vcpu(index).map_err(list)?).map_err(failed("KVM_SET_CPUID2"))?;
+        fd.set_msrs(&registers::msrs().map_err(list)?).map_err(failed("KVM_SET_MSRS"))?;
+        if let Some(promised) = template.arch_capabilities() {
+            vcpu_state::set_arch_capabilities(fd, promised)
+                .map_err(|source| VcpuError::Promise { index, source })?;
+        }
+        if index == 0 {
+            fd.set_sregs(&registers::special(entry)).map_err(failed("KVM_SET_SREGS"))?;
+            fd.set_regs(&registers::general(entry)).map_err(failed("KVM_SET_REGS"))?;
+        }
+    }
+    Ok(())
 }
 
 /// All vCPU threads of the VM; none before [`Self::start`].
@@ -166,20 +170,19 @@ struct Vcpu {
 }
 
 impl Vcpus {
-    /// Starts a thread for each vCPU. Each thread sets up its registers, applies its seccomp filter and waits
-    /// for [`Self::resume`].
+    /// Gives each vCPU a thread, which applies its seccomp filter and waits for [`Self::resume`].
     ///
     /// # Errors
     /// A thread cannot be started. Errors inside a thread arrive as [`Message::Exit`].
     pub fn start(
         &mut self,
         fds: Vec<VcpuFd>,
-        mut first_thread: Option<WaitingThread>,
-        begin: &Begin,
+        first_thread: WaitingThread,
         bus: &Arc<Bus>,
         rings: Option<&Arc<dyn WriteRings>>,
         log_only: bool,
     ) -> Result<(), VcpuError> {
+        let mut first_thread = Some(first_thread);
         self.threads.reserve_exact(fds.len());
         self.stats.reserve_exact(fds.len());
         for (index, fd) in (0..).zip(fds) {
@@ -187,27 +190,20 @@ impl Vcpus {
             let (bus, rings) = (bus.clone(), rings.cloned());
             let mut vcpu = Vcpu { fd, index, bus, rings, gate: self.gate.clone(), stats: own.clone() };
             self.stats.push(own);
-            let begin = begin.clone();
-            let body = move || {
-                let ready = vcpu.set_up(&begin).and_then(|()| {
-                    drop(begin);
-                    let filtered = sandbox::enter_vcpu(log_only);
-                    filtered.map_err(|source| VcpuError::Sandbox { index, source })
-                });
-                let reason = match ready {
-                    Ok(()) => vcpu.run(),
-                    Err(error) => ExitReason::HostProblem { detail: crate::chain(&error) },
+            let body = move |refusal: Option<&SandboxError>| {
+                let reason = match refusal {
+                    None => vcpu.run(),
+                    Some(error) => ExitReason::HostProblem { detail: crate::chain(error) },
                 };
                 vcpu.bus.mailbox.post(Message::Exit(reason));
                 // The other vCPUs may run until the process ends. A pause does not wait for this one.
                 vcpu.gate.end();
                 park_forever();
             };
-            let thread = match first_thread.take() {
-                Some(thread) => Ok(thread.resume(Box::new(body))),
-                None => vcpu_thread::spawn(index, Box::new(body)),
-            };
-            self.threads.push(thread.map_err(|source| VcpuError::Thread { index, source })?);
+            let start = || WaitingThread::start(index, log_only, Box::new(|| ()));
+            let thread = first_thread.take().map_or_else(start, Ok);
+            self.threads
+                .push(thread.map_err(|source| VcpuError::Thread { index, source })?.resume(Box::new(body)));
         }
         Ok(())
     }
@@ -260,33 +256,9 @@ fn ended(reason: &ExitReason) -> &'static str {
 }
 
 impl Vcpu {
-    fn set_up(&mut self, begin: &Begin) -> Result<(), VcpuError> {
-        if let Begin::Kernel(template, entry) = begin {
-            self.enter(template, *entry)?;
-        }
-        IMMEDIATE_EXIT.set(&raw mut self.fd.get_kvm_run().immediate_exit);
-        Ok(())
-    }
-
-    fn enter(&self, template: &Template, entry: Entry) -> Result<(), VcpuError> {
-        let index = self.index;
-        let failed = |call| move |source| VcpuError::State { index, call, source };
-        let list = |_| VcpuError::List(index);
-        self.fd.set_cpuid2(&template.for_vcpu(index).map_err(list)?).map_err(failed("KVM_SET_CPUID2"))?;
-        self.fd.set_msrs(&registers::msrs().map_err(list)?).map_err(failed("KVM_SET_MSRS"))?;
-        if let Some(promised) = template.arch_capabilities() {
-            vcpu_state::set_arch_capabilities(&self.fd, promised)
-                .map_err(|source| VcpuError::Promise { index, source })?;
-        }
-        if index == 0 {
-            self.fd.set_sregs(&registers::special(entry)).map_err(failed("KVM_SET_SREGS"))?;
-            self.fd.set_regs(&registers::general(entry)).map_err(failed("KVM_SET_REGS"))?;
-        }
-        Ok(())
-    }
-
     /// Runs the guest until it ends.
     fn run(&mut self) -> ExitReason {
+        IMMEDIATE_EXIT.set(&raw mut self.fd.get_kvm_run().immediate_exit);
         let reason = self.run_until_end();
         flight::note(Subject::Vcpu(self.index), ended(&reason));
         IMMEDIATE_EXIT.set(ptr::null_mut());

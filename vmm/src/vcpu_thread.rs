@@ -1,4 +1,4 @@
-//! Starts the threads of vCPUs.
+//! The threads of vCPUs. Each applies its seccomp filter while the main thread still builds the VM.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex};
@@ -6,62 +6,74 @@ use std::thread::{self, JoinHandle};
 
 use blixard_util::locks::ignore_poison;
 
+use crate::sandbox::{self, SandboxError};
+
 /// Stack of a vCPU thread in bytes; only what is used takes memory.
 const STACK: usize = 128 << 10;
 
-type Body = Box<dyn FnOnce() + Send>;
+/// Work for the thread. It gets the reason if the thread lacks its filter.
+type Job = Box<dyn FnOnce(Option<&SandboxError>) + Send>;
 
-/// Starts the thread of vCPU `index`.
-///
-/// # Errors
-/// The host refuses the thread.
-pub fn spawn(index: u8, body: Body) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(format!("vcpu{index}")).stack_size(STACK).spawn(body)
-}
-
-/// The thread that has run the first vCPU of a spare, and waits to run it for the VM. Before Linux 6.13,
-/// `KVM_RUN` waits for an RCU grace period when another thread calls it.
+/// A thread that waits for its vCPU. It inherits the signal mask.
 pub struct WaitingThread {
     handle: JoinHandle<()>,
-    body: Arc<Oneshot<Body>>,
+    next: Arc<Pending<Job>>,
 }
 
 impl WaitingThread {
-    /// Starts the thread, and waits for the result of its first `work`.
+    /// Starts the thread of vCPU `index`, which runs `first` before it applies its filter. With `log_only`,
+    /// the filter only logs forbidden calls.
     ///
     /// # Errors
     /// The host refuses the thread.
-    pub fn start<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<(Self, T)> {
-        let (result, body) = (Oneshot::new(), Oneshot::<Body>::new());
-        let (done, next) = (Arc::clone(&result), Arc::clone(&body));
-        let both = move || {
-            done.send(work());
-            next.receive()();
+    pub fn start(index: u8, log_only: bool, first: Box<dyn FnOnce() + Send>) -> io::Result<Self> {
+        let next = Pending::<Job>::new();
+        let jobs = Arc::clone(&next);
+        let run = move || {
+            first();
+            let refusal = sandbox::enter_vcpu(log_only).err();
+            loop {
+                jobs.take()(refusal.as_ref());
+            }
         };
-        Ok((Self { handle: spawn(0, Box::new(both))?, body }, result.receive()))
+        let handle = thread::Builder::new().name(format!("vcpu{index}")).stack_size(STACK).spawn(run)?;
+        Ok(Self { handle, next })
     }
 
-    /// Lets the thread continue with `body`.
-    pub fn resume(self, body: Body) -> JoinHandle<()> {
-        self.body.send(body);
+    /// Runs `work` on the thread, and waits for it. Before Linux 6.13, `KVM_RUN` waits for an RCU grace
+    /// period when another thread has called it before.
+    pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let result = Pending::new();
+        let done = Arc::clone(&result);
+        self.next.put(Box::new(move |_| done.put(work())));
+        result.take()
+    }
+
+    /// Gives the thread its last job.
+    pub fn resume(self, job: Job) -> JoinHandle<()> {
+        self.next.put(job);
         self.handle
     }
 }
 
-/// Passes one value to another thread. The channels of `std` call `sched_yield`, which the sandbox forbids.
-struct Oneshot<T>(Mutex<Option<T>>, Condvar);
+/// Passes one value at a time to another thread. The channels of `std` call `sched_yield`, which the sandbox
+/// forbids.
+pub struct Pending<T>(Mutex<Option<T>>, Condvar);
 
-impl<T> Oneshot<T> {
-    fn new() -> Arc<Self> {
+impl<T> Pending<T> {
+    /// Without a value.
+    pub fn new() -> Arc<Self> {
         Arc::new(Self(Mutex::new(None), Condvar::new()))
     }
 
-    fn send(&self, value: T) {
+    /// Provides the value.
+    pub fn put(&self, value: T) {
         *ignore_poison(self.0.lock()) = Some(value);
         self.1.notify_one();
     }
 
-    fn receive(&self) -> T {
+    /// Waits for the value.
+    pub fn take(&self) -> T {
         let mut slot = ignore_poison(self.0.lock());
         loop {
             match slot.take() {

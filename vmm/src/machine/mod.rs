@@ -46,9 +46,9 @@ use crate::signals::block_signals;
 use crate::slot::NamedDevices;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::restore_error::RestoreError;
-use crate::spare::Spare;
+use crate::spare::{Release, Spare};
 use crate::times::Times;
-use crate::vcpu::{self, Begin, Vcpus};
+use crate::vcpu::{self, Vcpus};
 use crate::vcpu_thread::WaitingThread;
 use crate::vfio::Passthrough;
 use crate::virtio::balloon::Balloon;
@@ -71,16 +71,16 @@ pub struct Assembled<'a> {
     config: &'a VmConfig,
     from: Source,
     vcpus: Vec<VcpuFd>,
-    first_thread: Option<WaitingThread>,
+    first_thread: WaitingThread,
+    first_has_run: bool,
     host_devices: HostDevices,
     worker: Worker<Kvm>,
 }
 
 /// A machine with a kernel in memory.
 pub struct Loaded {
-    begin: Begin,
     vcpus: Vec<VcpuFd>,
-    first_thread: Option<WaitingThread>,
+    first_thread: WaitingThread,
     worker: Worker<Kvm>,
 }
 
@@ -88,7 +88,8 @@ pub struct Loaded {
 pub(crate) struct Running<P = Kvm>(pub(crate) Worker<P>);
 
 impl<'a> Assembled<'a> {
-    /// Creates the VM with its memory, vCPUs and devices. A `spare` already has memory and vCPUs.
+    /// Creates the VM with its memory, vCPUs and devices. A `spare` already has a part of them. With
+    /// `log_only`, filters only log forbidden calls.
     ///
     /// # Errors
     /// The configuration is refused or the host lacks something. Without `extras`, a configuration that needs
@@ -99,16 +100,19 @@ impl<'a> Assembled<'a> {
         times: Arc<Times>,
         extras: Option<&Extras>,
         spare: Option<Box<Spare>>,
+        log_only: bool,
     ) -> Result<Self, StartError> {
         let extras = match extras::needed_for(config) {
             Some(field) => Some(extras.ok_or(StartError::Extra(field))?),
             None => None,
         };
         let from = Source::new(config, &mut given)?;
-        let Board { vm, mut ram, pmems, template, vcpus, first_thread } = match spare {
-            Some(spare) => spare.into_board(config, &from)?,
-            None => Board::new(config, &mut given, &from, extras)?,
+        let mut board = match spare {
+            Some(spare) => spare.into_board(config, &mut given, &from)?,
+            None => Board::new(config, &mut given, Some(&from), extras, log_only)?,
         };
+        board.complete(config)?;
+        let Board { vm, mut ram, pmems, template, vcpus, first_thread, first_has_run } = board;
         ram.swap_counter = config.swap_counter.as_ref().map(|it| given.take(it)).transpose()?.map(File::from);
         let fd = vm.fd().clone();
         let routes = Arc::new(Routes::new(fd.clone()));
@@ -122,7 +126,7 @@ impl<'a> Assembled<'a> {
         let platform = Platform { processor, ram, pmems, passthrough, signal, routes, kernel: Some(fd) };
         let worker = platform.with_devices(config, given, &from, times)?;
         let host_devices = attached.map(|it| it.description(worker.machine.slots.len())).unwrap_or_default();
-        Ok(Self { config, from, vcpus, first_thread, host_devices, worker })
+        Ok(Self { config, from, vcpus, first_thread, first_has_run, host_devices, worker })
     }
 
     /// Loads the kernel, the initramfs and boot structures, or restores a snapshot, or receives the VM.
@@ -131,16 +135,16 @@ impl<'a> Assembled<'a> {
     /// A file is refused or does not fit.
     pub fn load(mut self) -> Result<Loaded, StartError> {
         let machine = &mut self.worker.machine;
-        let begin = match &mut self.from {
+        match &mut self.from {
             Source::Kernel(files) => {
                 generation::renew(machine.ram.memory())?;
                 let memory = machine.ram.memory().clone();
                 let (entry, images, _) = boot::load(&memory, self.config, files, &self.host_devices)?;
                 machine.ram.keep(images);
-                Begin::Kernel(machine.processor.template.clone(), entry)
+                vcpu::set_up(&self.vcpus, &machine.processor.template, entry)?;
             }
             Source::Snapshot(restore) => {
-                restore_all(restore, machine, self.config, &self.vcpus, self.first_thread.is_some())?
+                restore_all(restore, machine, self.config, &self.vcpus, self.first_has_run)?;
             }
             Source::Stream(receiver) => {
                 let Kvm { vm, template, .. } = &machine.processor;
@@ -149,32 +153,36 @@ impl<'a> Assembled<'a> {
                     .take(1)
                     .try_for_each(|first| receiver.header.check_processor(vm, first, template))?;
                 let mut restore = receiver.receive(self.config, &mut machine.slots, machine.ram.memory())?;
-                restore_all(&mut restore, machine, self.config, &self.vcpus, false)?
+                restore_all(&mut restore, machine, self.config, &self.vcpus, false)?;
             }
-        };
+        }
         let kvm = &mut machine.processor;
-        kvm.capabilities = match (&begin, kvm.template.arch_capabilities()) {
+        kvm.capabilities = match (&self.from, kvm.template.arch_capabilities()) {
             _ if !kvm.template.has_arch_capabilities() => None,
-            (Begin::Restored, _) => self.vcpus.first().and_then(vcpu_state::shown_capabilities),
+            (Source::Snapshot(_) | Source::Stream(_), _) => {
+                self.vcpus.first().and_then(vcpu_state::shown_capabilities)
+            }
             (_, None) => kvm.vm.offered_capabilities()?,
             (_, promised) => promised,
         };
-        Ok(Loaded { begin, vcpus: self.vcpus, first_thread: self.first_thread, worker: self.worker })
+        Ok(Loaded { vcpus: self.vcpus, first_thread: self.first_thread, worker: self.worker })
     }
 }
 
 impl Loaded {
     /// Starts the vCPU threads, which are held at first, and applies the seccomp filters. With `log_only`,
-    /// filters only log forbidden calls.
+    /// filters only log forbidden calls. A spare waits for its `release` here, because the filter of the I/O
+    /// thread forbids a change of its name.
     ///
     /// # Errors
     /// The host refuses threads or filters.
-    pub(crate) fn start(self, log_only: bool) -> Result<Running, StartError> {
-        let Self { begin, vcpus, first_thread, mut worker } = self;
+    pub(crate) fn start(self, release: Option<Release>, log_only: bool) -> Result<Running, StartError> {
+        let Self { vcpus, first_thread, mut worker } = self;
         let machine = &mut worker.machine;
         vcpu::catch_kicks()?;
         let kvm = &mut machine.processor;
-        kvm.vcpus.start(vcpus, first_thread, &begin, &machine.bus, kvm.vm.rings(), log_only)?;
+        kvm.vcpus.start(vcpus, first_thread, &machine.bus, kvm.vm.rings(), log_only)?;
+        release.into_iter().for_each(Release::wait);
         sandbox::enter_io(log_only)?;
         Ok(Running(worker))
     }
@@ -276,7 +284,6 @@ impl<P: Processor> Platform<'_, P> {
             has_stale_logs: config.incoming.is_some(),
             has_host_devices: passthrough.is_some(),
         };
-        // Before the first thread starts, because threads inherit the signal mask.
         let signals = block_signals().map_err(set("signal descriptor"))?;
         Worker::new(machine, poll, console, control, signals, Restored::of(config)).map_err(set("I/O loop"))
     }
@@ -289,12 +296,11 @@ fn restore_all(
     config: &VmConfig,
     vcpus: &[VcpuFd],
     first_has_run: bool,
-) -> Result<Begin, RestoreError> {
+) -> Result<(), RestoreError> {
     let kvm = &mut machine.processor;
     kvm.template = Arc::new(restore.template(&kvm.template)?);
     restore.vcpus(&kvm.vm, vcpus, &kvm.template, first_has_run)?;
-    restore_devices(restore, machine, config)?;
-    Ok(Begin::Restored)
+    restore_devices(restore, machine, config)
 }
 
 /// Restores the devices and what init had reported. This is the last step of a restore.

@@ -8,7 +8,7 @@ use blixard_vmm::fd_passing;
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::snapshot::SnapshotKind;
-use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
+use blixard_vmm_api::spare::{FIRST_NUMBER, GO, READY, RUN};
 
 use crate::clocks::saved_msr;
 use crate::processor::{WEAKNESSES, host};
@@ -24,16 +24,27 @@ struct Spare {
 
 impl Spare {
     fn of(template: &Snapshot) -> Self {
+        let mut parts = Parts::going_on(&template.open());
+        parts.config.restore.as_mut().unwrap().template = true;
+        let name = parts.give("working-set", working_set(template));
+        parts.config.restore.as_mut().unwrap().working_set = Some(name);
+        Self::start(parts)
+    }
+
+    fn blank() -> Self {
+        let mut parts = Parts::new();
+        parts.config.kernel = String::new();
+        parts.given.retain(|(name, _)| name != "kernel");
+        Self::start(parts)
+    }
+
+    fn start(mut parts: Parts) -> Self {
         let mut pair = [0; 2];
         let kind = libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC;
         // SAFETY: the array has room for two descriptors.
         assert_eq!(unsafe { libc::socketpair(libc::AF_UNIX, kind, 0, pair.as_mut_ptr()) }, 0);
         // SAFETY: both were just created, and nothing else owns them.
         let [mut ours, theirs] = pair.map(|number| unsafe { File::from_raw_fd(number) });
-        let mut parts = Parts::going_on(&template.open());
-        parts.config.restore.as_mut().unwrap().template = true;
-        let name = parts.give("working-set", working_set(template));
-        parts.config.restore.as_mut().unwrap().working_set = Some(name);
         parts.config.handover = Some(parts.give("handover", theirs));
         let vmm = parts.start();
         let mut text = [0; READY.len()];
@@ -45,7 +56,13 @@ impl Spare {
         self.run_with_limit(parts, &5_000_000_000u64.to_le_bytes())
     }
 
-    fn run_with_limit(self, mut parts: Parts, limit: &[u8]) -> Puppet {
+    fn run_with_limit(self, parts: Parts, limit: &[u8]) -> Puppet {
+        self.hand_over(parts, limit);
+        let _refused_already = fd_passing::send(&self.socket, GO, &[]);
+        self.vmm
+    }
+
+    fn hand_over(&self, mut parts: Parts, limit: &[u8]) {
         let control = self.vmm.0.path("control");
         std::fs::remove_file(&control).unwrap();
         parts.give("control", listen(&control));
@@ -56,7 +73,6 @@ impl Spare {
         let all: Vec<_> =
             parts.given.iter().map(|(_, fd)| fd.as_raw_fd()).chain([file.as_raw_fd()]).collect();
         fd_passing::send(&self.socket, &[RUN, limit].concat(), &all).unwrap();
-        self.vmm
     }
 }
 
@@ -78,6 +94,48 @@ fn a_spare_runs_its_vm_with_the_unchanged_memory_of_the_template() {
             [&template, &copy].map(|snapshot| std::fs::read(snapshot.path("memory")).unwrap());
         // The spare had its own program and page tables there.
         assert!(before[0x8000..0xC000] == after[0x8000..0xC000]);
+    }
+}
+
+#[test]
+fn a_blank_spare_boots_vms_of_its_size_and_of_others_and_restores_one() {
+    if possible() {
+        for (vcpus, more_mib) in [(1, 0), (3, 32)] {
+            let mut parts = Parts::new();
+            parts.config.vcpus = vcpus;
+            parts.config.memory_mib += more_mib;
+            let last = (parts.config.memory_mib << 20) - 4;
+            let guest = Spare::blank().run(parts);
+            guest.write32(last, 8);
+            assert_eq!((guest.read32(last), name(&guest).as_str()), (8, "blixard-vmm\n"));
+            guest.start_processors();
+            guest.wait_for_processors(u32::from(vcpus) - 1, &[]);
+            let threads = std::fs::read_dir(format!("/proc/{}/task", guest.0.process())).unwrap().flatten();
+            let statuses =
+                threads.map(|thread| std::fs::read_to_string(thread.path().join("status")).unwrap());
+            let ours: Vec<u32> = statuses.filter(|it| !it.starts_with("Name:\tkvm-")).map(filters).collect();
+            let inherited = filters(std::fs::read_to_string("/proc/self/status").unwrap());
+            assert_eq!(ours, vec![inherited + 2; 1 + usize::from(vcpus)]);
+        }
+        let guest = Spare::blank().run(warm(&template(), 5));
+        assert_eq!((guest.read32(USED), first_byte_of_disk(&guest)), (7, 5));
+    }
+}
+
+fn filters(status: String) -> u32 {
+    status.lines().find_map(|line| line.strip_prefix("Seccomp_filters:\t")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_spare_that_is_not_released_runs_no_guest_and_leaves_no_record() {
+    if possible() {
+        let (mut parts, file) = (Parts::new(), tempfile::tempfile().unwrap());
+        parts.config.exit_record = Some(parts.give("record", file.try_clone().unwrap()));
+        let spare = Spare::blank();
+        spare.hand_over(parts, &u64::MAX.to_le_bytes());
+        drop(spare.socket);
+        // A guest that ran would wait for commands.
+        assert_eq!((spare.vmm.0.end().code, file.metadata().unwrap().len()), (Some(0), 0));
     }
 }
 

@@ -94,6 +94,11 @@ impl Template {
         template
     }
 
+    /// Sets the number of vCPUs that the guest sees.
+    pub fn set_vcpus(&mut self, vcpus: u8) {
+        self.vcpus = vcpus;
+    }
+
     fn keep_whole_features(&mut self) {
         let before = self.entries.clone();
         features::keep_whole(&mut self.entries);

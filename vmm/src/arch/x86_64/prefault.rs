@@ -9,6 +9,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 use super::registers::{self, Entry, LARGE_PAGE, PRESENT_WRITABLE};
 use crate::layout::{PAGE_TABLES, address_of_page};
 use crate::memory::pages::Extent;
+use crate::vcpu_thread::WaitingThread;
 use crate::virtio::device::GuestMemory;
 
 /// Pages per huge page.
@@ -50,11 +51,17 @@ pub enum PrefaultError {
     Exit(String),
 }
 
-/// Lets the first vCPU read `pages`. It must have its CPUID, and all its registers must be set afterwards.
+/// Lets the first vCPU read `pages` on its `thread`. It must have its CPUID, and all its registers must be
+/// set afterwards.
 ///
 /// # Errors
 /// See [`PrefaultError`].
-pub fn run(vcpu: &mut VcpuFd, memory: &GuestMemory, pages: &[Extent]) -> Result<(), PrefaultError> {
+pub fn run(
+    mut vcpu: VcpuFd,
+    thread: &WaitingThread,
+    memory: &GuestMemory,
+    pages: Vec<Extent>,
+) -> Result<VcpuFd, PrefaultError> {
     let mut content = vec![0; BORROWED_BYTES];
     memory.read_slice(&mut content, BORROWED)?;
     memory.write_slice(&PROGRAM, BORROWED)?;
@@ -62,6 +69,13 @@ pub fn run(vcpu: &mut VcpuFd, memory: &GuestMemory, pages: &[Extent]) -> Result<
     let entry = Entry::Linux64 { address: BORROWED.0 };
     vcpu.set_sregs(&registers::special(entry))?;
     vcpu.set_regs(&registers::general(entry))?;
+    let shared = memory.clone();
+    let vcpu = thread.run(move || read_pages(&mut vcpu, &shared, &pages).map(|()| vcpu))?;
+    memory.write_slice(&content, BORROWED)?;
+    Ok(vcpu)
+}
+
+fn read_pages(vcpu: &mut VcpuFd, memory: &GuestMemory, pages: &[Extent]) -> Result<(), PrefaultError> {
     for (first, count) in pages.iter().copied().flat_map(within_blocks) {
         answer_next_read(vcpu, WINDOW + first % BLOCK_PAGES * 4096 + count)?;
         let block = address_of_page(first - first % BLOCK_PAGES);
@@ -71,7 +85,7 @@ pub fn run(vcpu: &mut VcpuFd, memory: &GuestMemory, pages: &[Extent]) -> Result<
     // KVM would otherwise complete that read at the next entry, in the registers of the guest.
     vcpu.set_kvm_immediate_exit(1);
     match vcpu.run() {
-        Err(error) if error.errno() == libc::EINTR => Ok(memory.write_slice(&content, BORROWED)?),
+        Err(error) if error.errno() == libc::EINTR => Ok(()),
         other => Err(PrefaultError::Exit(format!("{:?}", other?))),
     }
 }
