@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 
 use blixard_api::Client;
 use blixard_api::application::APP_LABEL as APP;
-use blixard_api::rollout::progress::{Order, STEPS_AT_ONCE};
+use blixard_api::rollout::progress::Order;
 use blixard_api::vm::VmView;
 use blixard_api::{ProjectStr, endpoint};
 use futures::future::join_all;
 
 use crate::error::{Error, Kind, unless};
+use crate::wait::REQUESTS_AT_ONCE;
 
 /// Most owners that an error names.
 const NAMED_MAX: usize = 3;
@@ -27,7 +28,7 @@ pub async fn taken_over(
     let own: HashSet<&String> = own.iter().map(|vm| &vm.name).collect();
     let unknown: Vec<&String> = order.application.vms().filter(|name| !own.contains(name)).collect();
     let mut others = vec![];
-    for names in unknown.chunks(STEPS_AT_ONCE) {
+    for names in unknown.chunks(REQUESTS_AT_ONCE) {
         let requests: Vec<_> =
             names.iter().map(|name| client.call(endpoint::GetVm.at((project, name)))).collect();
         for (found, name) in join_all(requests).await.into_iter().zip(names) {

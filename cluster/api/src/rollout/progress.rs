@@ -15,8 +15,8 @@ use crate::removal::KeepDisk;
 use crate::vm::{CloudInit, RunningConfig};
 use crate::{VmId, VolumeId};
 
-/// Most steps that are under way at once.
-pub const STEPS_AT_ONCE: usize = 16;
+/// Most steps that run at the same time.
+const STEPS_AT_ONCE: usize = 128;
 
 /// What a user has asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -292,8 +292,14 @@ impl Progress {
     /// The steps that are under way.
     pub fn current(&self) -> &[Step] {
         let remaining = if self.error.is_some() { &[] } else { self.remaining() };
-        let others = remaining.iter().take(STEPS_AT_ONCE).skip(1).take_while(|step| step.parallel);
-        remaining.get(..=others.count()).unwrap_or_default()
+        let mut count = 0;
+        for lane in lanes(remaining).take(STEPS_AT_ONCE) {
+            if count > 0 && lane.first().is_none_or(|step| !step.parallel) {
+                break;
+            }
+            count += lane.len();
+        }
+        remaining.get(..count).unwrap_or_default()
     }
 
     /// Whether the client carries out the current steps.
@@ -303,7 +309,20 @@ impl Progress {
     }
 }
 
+/// Splits steps into lanes: each has one step, or a removal and the creation that completes it.
+pub fn lanes(steps: &[Step]) -> impl Iterator<Item = &[Step]> {
+    steps.chunk_by(|first, second| second.completes(first))
+}
+
 impl Step {
+    /// Whether it creates a VM in the place of the one that `previous` removes. It follows that step at once,
+    /// so that the VM is not away until other services have shut down.
+    pub fn completes(&self, previous: &Self) -> bool {
+        matches!(&self.task, Task::Vm(_, VmTask::Create(creation)) if creation.replaces)
+            && matches!(previous.task, Task::Vm(_, VmTask::Remove(_)))
+            && self.name == previous.name
+    }
+
     /// Whether it checks a VM after its change.
     pub fn is_verification(&self) -> bool {
         matches!(self.task, Task::Vm(_, VmTask::Verify | VmTask::VerifyChange))

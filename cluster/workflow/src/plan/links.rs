@@ -34,10 +34,13 @@ pub fn groups(wanted: &ApplicationSpec) -> Vec<Group<'_>> {
 }
 
 /// The VMs of a group, in the order of its services.
-pub fn members<'a>(group: &[&ServiceSpec], vms: &'a [VmView]) -> Vec<&'a VmView> {
+pub fn members<'a>(
+    group: &[&ServiceSpec],
+    vms: impl IntoIterator<Item = &'a VmView> + Clone,
+) -> Vec<&'a VmView> {
     let mut found = vec![];
     for service in group {
-        found.extend(vms.iter().filter(|vm| vm.spec.labels.get(SERVICE) == Some(&service.name)));
+        found.extend(vms.clone().into_iter().filter(|vm| vm.spec.labels.get(SERVICE) == Some(&service.name)));
     }
     found
 }

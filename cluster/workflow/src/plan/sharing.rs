@@ -3,7 +3,7 @@
 //! The cluster keeps volumes together by itself, and can move them. Several hosts may offer a share under one
 //! name, so its users need a constraint, and so do the services that share a volume with them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ApplicationSpec, SERVICE, ServiceSpec};
@@ -58,7 +58,7 @@ pub fn has_local_port(attachments: &Attachments) -> bool {
 }
 
 /// The node on which users expect those ports: where the whole application would be without the mesh.
-pub fn home(application: &str, volumes: &[NamedVolume], vms: &[VmView]) -> Option<String> {
+pub fn home(application: &str, volumes: &[NamedVolume], vms: &[&VmView]) -> Option<String> {
     let first = vms.iter().min_by_key(|vm| (!has_local_port(&vm.attachments), vm.created_at_ms));
     let mut own =
         volumes.iter().filter(|it| it.labels.get(APP_LABEL).is_some_and(|name| name == application));
@@ -66,6 +66,29 @@ pub fn home(application: &str, volumes: &[NamedVolume], vms: &[VmView]) -> Optio
     first
         .filter(|vm| has_local_port(&vm.attachments) || of_volumes.is_none())
         .map_or(of_volumes, |vm| vm.node.clone())
+}
+
+type Users<'a> = BTreeMap<Store, Vec<&'a ServiceSpec>>;
+
+fn users(wanted: &ApplicationSpec) -> Users<'_> {
+    let mut users = Users::new();
+    for user in wanted.services.iter().chain(&wanted.jobs) {
+        for store in stores(user) {
+            users.entry(store).or_default().push(user);
+        }
+    }
+    users
+}
+
+/// A number for each service. It is equal for those that share volumes or shares, directly or through others.
+pub fn groups(wanted: &ApplicationSpec) -> HashMap<&String, usize> {
+    let (mut users, mut groups) = (users(wanted), HashMap::new());
+    for (number, service) in wanted.services.iter().enumerate() {
+        if !groups.contains_key(&service.name) {
+            groups.extend(Sharers::take(&mut users, service).members.into_keys().map(|name| (name, number)));
+        }
+    }
+    groups
 }
 
 /// Services and jobs that share files, directly or through others.
@@ -77,12 +100,13 @@ pub struct Sharers<'a> {
 impl<'a> Sharers<'a> {
     /// Those around a service. `None` if none of them has a share.
     pub fn of(wanted: &'a ApplicationSpec, service: &'a ServiceSpec) -> Option<Self> {
-        let mut users: BTreeMap<Store, Vec<&ServiceSpec>> = BTreeMap::new();
-        for user in wanted.services.iter().chain(&wanted.jobs) {
-            for store in stores(user) {
-                users.entry(store).or_default().push(user);
-            }
-        }
+        wanted.services.iter().chain(&wanted.jobs).find(|entry| !entry.attachments.shares.is_empty())?;
+        let found = Self::take(&mut users(wanted), service);
+        found.stores.iter().any(|store| matches!(store, Store::Share(_))).then_some(found)
+    }
+
+    /// Takes the stores around a service out of `users`.
+    fn take(users: &mut Users<'a>, service: &'a ServiceSpec) -> Self {
         let mut found = Self { members: BTreeMap::new(), stores: BTreeSet::new() };
         let mut waiting = vec![service];
         while let Some(next) = waiting.pop() {
@@ -92,7 +116,7 @@ impl<'a> Sharers<'a> {
                 found.stores.extend(own);
             }
         }
-        found.stores.iter().any(|store| matches!(store, Store::Share(_))).then_some(found)
+        found
     }
 
     /// Their names.
@@ -101,7 +125,7 @@ impl<'a> Sharers<'a> {
     }
 
     /// Their node, if the volumes of the project or the VMs of the application have decided it.
-    pub fn node(&self, volumes: &[NamedVolume], vms: &[VmView]) -> Option<String> {
+    pub fn node(&self, volumes: &[NamedVolume], vms: &[&VmView]) -> Option<String> {
         let mut shares = self.members.values().flat_map(|member| &member.attachments.shares);
         let stays = |vm: &&VmView| {
             let member = vm.spec.labels.get(SERVICE).and_then(|name| self.members.get(name));
@@ -114,7 +138,7 @@ impl<'a> Sharers<'a> {
         };
         node_of(&self.stores, volumes)
             .or_else(|| shares.find_map(|share| share.node.clone()))
-            .or_else(|| vms.iter().filter(stays).find_map(|vm| vm.node.clone()))
+            .or_else(|| vms.iter().copied().filter(stays).find_map(|vm| vm.node.clone()))
     }
 
     /// The member with the most demands on their node, if following the volumes cannot keep them together.

@@ -1,10 +1,10 @@
 //! Turns a plan into the steps of a rollout.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 
-use blixard_api::application_spec::{SERVICE, ServiceSpec};
+use blixard_api::application_spec::{ApplicationSpec, SERVICE, ServiceSpec, Until};
 use blixard_api::health::HealthState;
 use blixard_api::removal::KeepDisk;
 use blixard_api::rollout::Goal;
@@ -18,7 +18,9 @@ use super::compare::{Action, Plan, VmChange};
 use super::disks::disposal;
 use super::patch::Template;
 use super::present::Present;
-use super::sharing::has_local_port;
+use super::rounds::{Leaders, Part, Round, Rounds, Tie, together};
+use super::sharing::{self, has_local_port};
+use super::stages::{self, Changed};
 use super::{anonymous, inherit, jobs};
 use crate::exit::{ended, runs, works};
 use crate::upgrade::NodeLoss;
@@ -75,11 +77,10 @@ pub fn steps(order: &Order, present: &Present, plan: &Plan<'_>, trials: &Trials,
         list.jobs(plan);
     }
     // Their services do not take part, but their changes must still be checked or taken back.
-    for vm in std::mem::take(&mut list.on_trial) {
-        if trials.get(&vm.id).is_some_and(|trial| trial.before.is_some()) {
-            list.add(&vm.name, Task::Vm(vm.id, VmTask::Verify));
-        }
-    }
+    let mut unchecked = std::mem::take(&mut list.on_trial);
+    unchecked.retain(|vm| trials.get(&vm.id).is_some_and(|trial| trial.before.is_some()));
+    list.together(unchecked.iter().map(|vm| (vm.name.as_str(), Task::Vm(vm.id, VmTask::Verify))));
+    // A round has only such tasks or none, so no step joins another round.
     list.steps.retain(|step| !(order.options.no_start && needs_start(&step.task)));
     list.steps
 }
@@ -122,15 +123,13 @@ struct List<'a> {
     steps: Vec<Step>,
 }
 
-impl List<'_> {
+impl<'a> List<'a> {
     fn add(&mut self, name: &str, task: Task) {
         self.together([(name, task)]);
     }
 
-    fn together<'a>(&mut self, tasks: impl IntoIterator<Item = (&'a str, Task)>) {
-        for (at, (name, task)) in tasks.into_iter().enumerate() {
-            self.steps.push(Step { name: name.to_owned(), task, parallel: at > 0 });
-        }
+    fn together<'n>(&mut self, tasks: impl IntoIterator<Item = (&'n str, Task)>) {
+        self.steps.extend(together(tasks.into_iter().map(|(name, task)| (name.to_owned(), task))));
     }
 
     /// The random part of the id of a new object.
@@ -158,9 +157,7 @@ impl List<'_> {
         for network in &plan.changed_networks {
             self.add(&network.name, Task::SetInternal(network.internal));
         }
-        for (volume, _, size) in &plan.volumes {
-            self.add(volume, Task::GrowVolume(*size));
-        }
+        self.together(plan.volumes.iter().map(|(volume, _, size)| (*volume, Task::GrowVolume(*size))));
         if plan.quota.is_some() {
             self.add(&self.facts.project, Task::SetQuota);
         }
@@ -168,9 +165,8 @@ impl List<'_> {
         for (volume, bound_ms) in &plan.standbys {
             self.add(volume, Task::SetStandby(*bound_ms));
         }
-        for volume in &plan.new_volumes {
-            self.add(&volume.name, Task::CreateVolume(self.new_volume(&volume.name)));
-        }
+        let names = plan.new_volumes.iter().map(|volume| volume.name.as_str());
+        self.together(Vec::from_iter(names.map(|name| (name, Task::CreateVolume(self.new_volume(name))))));
     }
 
     fn remove_resources(&mut self, plan: &Plan<'_>) {
@@ -188,11 +184,14 @@ impl List<'_> {
         for name in &plan.balancers.yielding {
             self.add(name, Task::FreePorts);
         }
-        for (name, service) in &plan.balancers.removed {
-            self.add(name, Task::RemoveBalancer(service.clone()));
-        }
-        for name in &plan.balancers.created {
-            self.add(name, Task::CreateBalancer);
+        let removed = plan.balancers.removed.iter();
+        self.together(removed.map(|(name, service)| (name.as_str(), Task::RemoveBalancer(service.clone()))));
+        let created = plan.balancers.created.iter().map(|name| (name.as_str(), Task::CreateBalancer));
+        // Two balancers may take ports from the same VM, and each stores all ports that the VM keeps.
+        if self.present.vms.iter().any(|vm| vm.attachments.ports.len() > 1) {
+            created.for_each(|(name, task)| self.add(name, task));
+        } else {
+            self.together(created);
         }
     }
 
@@ -200,18 +199,17 @@ impl List<'_> {
         for (job, exists) in &plan.jobs.put {
             self.add(jobs::name(job), if *exists { Task::ChangeJob } else { Task::CreateJob });
         }
-        for job in &plan.jobs.removed {
-            self.add(job, Task::RemoveJob);
-        }
+        self.together(plan.jobs.removed.iter().map(|job| (job.as_str(), Task::RemoveJob)));
     }
 
     /// Services that others depend on are removed last.
     fn removals(&mut self, plan: &Plan<'_>) {
-        let services = self.order.application.services.iter();
-        let places: HashMap<&String, usize> = services.map(|service| &service.name).zip(0..).collect();
-        let place = |vm: &VmView| vm.spec.labels.get(SERVICE).and_then(|name| places.get(name)).copied();
+        let stages = stages::by_dependencies(&self.order.application);
+        // VMs that are not in the file may depend on any service.
+        let place =
+            |vm: &VmView| vm.spec.labels.get(SERVICE).and_then(|name| stages.get(name.as_str())).map(Reverse);
         let mut removed = plan.removed.clone();
-        removed.sort_by_key(|vm| Reverse(place(vm).unwrap_or(usize::MAX)));
+        removed.sort_by_key(|vm| place(vm));
         for vms in removed.chunk_by(|one, other| place(one) == place(other)) {
             let tasks =
                 vms.iter().map(|vm| (vm.name.as_str(), Task::Vm(vm.id, VmTask::Remove(self.disposal(vm)))));
@@ -222,67 +220,92 @@ impl List<'_> {
         );
         let deletes = self.order.goal == Goal::Remove && self.order.options.volumes;
         let removed: HashSet<&String> = removed.iter().map(|vm| &vm.name).collect();
-        for NamedVolume { id, name, used_by, .. } in &plan.released_volumes {
+        let released = plan.released_volumes.iter().map(|NamedVolume { id, name, used_by, .. }| {
             // Another service may have it through `volumes_from`.
             let deletes = deletes && used_by.iter().all(|user| removed.contains(&user.vm));
-            self.add(
-                name,
-                if deletes { Task::RemoveVolume(*id) } else { Task::KeepVolume(self.new_volume(name)) },
-            );
-        }
+            let task =
+                if deletes { Task::RemoveVolume(*id) } else { Task::KeepVolume(self.new_volume(name)) };
+            (name.as_str(), task)
+        });
+        self.together(Vec::from_iter(released));
     }
 
-    fn services(&mut self, plan: &Plan<'_>) {
-        let planned: HashMap<_, _> =
-            plan.services.iter().map(|(service, changes)| (&service.name, changes.as_slice())).collect();
-        let mut begun = vec![];
-        for service in &self.order.application.services {
-            let changes = planned.get(&service.name).copied().unwrap_or_default();
-            let rerun = &self.order.options.rerun;
-            for after in
-                service.after.iter().filter(|after| !changes.is_empty() || rerun.contains(&after.service))
-            {
-                // Scaling neither starts nor mends other services, so it would wait for them in vain.
-                if self.order.goal != Goal::Scale || planned.contains_key(&after.service) {
-                    self.add(&after.service, Task::AwaitService(after.until));
-                }
-            }
-            begun.extend(self.creations(service, changes));
-            for change in changes {
-                match change.action {
-                    Action::Start(view) => {
-                        self.add(change.vm, Task::Vm(view.id, VmTask::Start(view.start)));
-                        begun.push((change.vm, view.id));
+    fn services<'p>(&mut self, plan: &Plan<'p>)
+    where
+        'a: 'p,
+    {
+        let (wanted, mut begun) = (&self.order.application, vec![]);
+        let planned: HashSet<&String> = plan.services.iter().map(|(service, _)| &service.name).collect();
+        let mut new = NewVms::of(wanted, self.present);
+        for stage in stages::of_plan(wanted, plan) {
+            let mut rounds = Rounds::default();
+            self.dependencies(&stage, &planned, &mut rounds);
+            new.leaders = Leaders::default();
+            for (service, changes) in stage {
+                begun.extend(self.creations(service, changes, &mut new, &mut rounds));
+                for change in changes {
+                    match change.action {
+                        Action::Start(view) => {
+                            rounds.add(Round::Start, change.vm, Task::Vm(view.id, VmTask::Start(view.start)));
+                            begun.push((change.vm, view.id));
+                        }
+                        // Its change starts it without a trial.
+                        Action::Change(view, _) if !runs(view) => begun.push((change.vm, view.id)),
+                        _ => {}
                     }
-                    // Its change starts it without a trial.
-                    Action::Change(view, _) if !runs(view) => begun.push((change.vm, view.id)),
-                    _ => {}
+                }
+                self.updates(service, changes, &mut rounds);
+                // If their change fails, the VMs keep their network and the ports on which they listen.
+                for (at, name) in plan.balancers.changed.get(&service.name).into_iter().flatten().enumerate()
+                {
+                    rounds.add(Round::Balancer(at), name, Task::ChangeBalancer);
                 }
             }
-            self.updates(service, changes);
-            // If their change fails, the VMs keep their network and the ports on which they listen.
-            for name in plan.balancers.changed.get(&service.name).into_iter().flatten() {
-                self.add(name, Task::ChangeBalancer);
-            }
+            self.steps.extend(rounds.into_steps());
         }
         self.together(begun.into_iter().map(|(name, id)| (name, Task::Vm(id, VmTask::AwaitReady))));
     }
 
-    fn creations<'a>(&mut self, service: &ServiceSpec, changes: &[VmChange<'a>]) -> Vec<(&'a str, VmId)> {
+    /// Waits for what the services of a stage depend on, once for all of them.
+    fn dependencies(&self, stage: &[Changed<'_, '_>], planned: &HashSet<&String>, rounds: &mut Rounds) {
+        let mut awaited = BTreeMap::<&String, Vec<Until>>::new();
+        for (service, changes) in stage {
+            for after in &service.after {
+                let is_needed = !changes.is_empty() || self.order.options.rerun.contains(&after.service);
+                // Scaling neither starts nor mends other services, so it would wait for them in vain.
+                let is_possible = self.order.goal != Goal::Scale || planned.contains(&after.service);
+                let known = awaited.entry(&after.service).or_default();
+                if is_needed && is_possible && !known.contains(&after.until) {
+                    known.push(after.until);
+                    rounds.add(Round::AwaitServices, &after.service, Task::AwaitService(after.until));
+                }
+            }
+        }
+    }
+
+    fn creations<'p>(
+        &self,
+        service: &ServiceSpec,
+        changes: &[VmChange<'p>],
+        all: &mut NewVms<'_>,
+        rounds: &mut Rounds,
+    ) -> Vec<(&'p str, VmId)> {
         let new = changes.iter().filter(|change| matches!(change.action, Action::Create));
         let new: Vec<(&str, VmId)> = new.map(|change| (change.vm, self.new_vm(change.vm))).collect();
-        let has_files = !new.is_empty() && !service.files.is_empty();
-        if has_files {
-            self.add(&service.name, Task::AwaitClient);
+        if new.is_empty() {
+            return new;
         }
         let (disks, together) = (&self.facts.earlier_disks, self.order.application.together);
-        let is_first = self.present.vms.is_empty()
-            && !self.steps.iter().any(|step| matches!(step.task, Task::Vm(_, VmTask::Create(_))));
-        let spreads = self.present.spreads();
+        let (is_first, spreads) = (std::mem::take(&mut all.is_first), self.present.spreads());
+        let ties = [
+            (together && (!spreads || !disks.is_empty())).then_some(Tie::Application),
+            all.sharers.get(&service.name).copied().map(Tie::Files),
+            has_local_port(&service.attachments).then_some(Tie::LocalPorts),
+        ];
+        let round = all.leaders.round(&Vec::from_iter(ties.into_iter().flatten()));
         // Further replicas get the scopes of those that exist.
-        let model = self.present.vms.iter().find(|vm| vm.spec.labels.get(SERVICE) == Some(&service.name));
-        let ports = model.map(|vm| vm.attachments.ports.clone()).unwrap_or_default();
-        let mut tasks = new.iter().enumerate().map(|(at, (name, id))| {
+        let ports = all.models.get(&service.name).map(|vm| vm.attachments.ports.clone()).unwrap_or_default();
+        for (at, (name, id)) in new.iter().enumerate() {
             // If the disks are outside the mesh, the other VMs of a compose file follow the first one there.
             let follows = together && (!spreads || (is_first && at == 0));
             let disk = disks.iter().find(|disk| disk.vm_name == *name).or(disks.first().filter(|_| follows));
@@ -291,19 +314,19 @@ impl List<'_> {
                 ports: ports.clone(),
                 ..Creation::default()
             };
-            (*name, Task::Vm(*id, VmTask::Create(creation)))
-        });
-        // The first one may decide the node of the others.
-        self.together(tasks.next());
-        self.together(tasks);
-        if has_files {
-            self.together(new.iter().map(|(name, id)| (*name, Task::Vm(*id, VmTask::CopyFiles))));
+            // The first one may decide the node of the others.
+            rounds.add(Round::Create(round + at.min(1)), name, Task::Vm(*id, VmTask::Create(creation)));
+        }
+        if !service.files.is_empty() {
+            rounds.add(Round::AwaitClient, &service.name, Task::AwaitClient);
+            new.iter()
+                .for_each(|(name, id)| rounds.add(Round::CopyFiles, name, Task::Vm(*id, VmTask::CopyFiles)));
         }
         new
     }
 
     /// One VM after the other. Those that serve are the last to get a configuration that may not work.
-    fn updates(&mut self, service: &ServiceSpec, changes: &[VmChange<'_>]) {
+    fn updates(&mut self, service: &ServiceSpec, changes: &[VmChange<'_>], rounds: &mut Rounds) {
         let on_trial: Vec<&VmView> =
             self.on_trial.extract_if(.., |vm| service.vms.contains(&vm.name)).collect();
         let mut updated = vec![];
@@ -322,26 +345,27 @@ impl List<'_> {
                 .is_some_and(|trial| vm.start == trial.start && vm.generation > trial.generation)
                 && ended(vm)
             {
-                self.add(&vm.name, Task::Vm(vm.id, VmTask::Start(vm.start)));
+                rounds.add(Round::Start, &vm.name, Task::Vm(vm.id, VmTask::Start(vm.start)));
             }
-            self.add(&vm.name, Task::Vm(vm.id, VmTask::Verify));
+            rounds.add(Round::VerifyEarlier, &vm.name, Task::Vm(vm.id, VmTask::Verify));
         }
         updated.sort_by_key(|(view, _)| {
             let is_healthy = view.health.as_ref().is_none_or(|health| health.state == HealthState::Healthy);
             (on_trial.iter().all(|vm| vm.id != view.id), works(view), is_healthy)
         });
-        for (view, is_replaced) in updated {
+        for (number, (view, is_replaced)) in updated.into_iter().enumerate() {
+            let mut add = |part, name: &str, task| rounds.add(Round::Update(number, part), name, task);
             if is_replaced {
-                self.replacement(service, view);
+                self.replacement(service, view, add);
                 continue;
             }
-            for task in [VmTask::PrepareChange, VmTask::Change(view.start), VmTask::VerifyChange] {
-                self.add(&view.name, Task::Vm(view.id, task));
-            }
+            add(Part::Prepare, &view.name, Task::Vm(view.id, VmTask::PrepareChange));
+            add(Part::Change, &view.name, Task::Vm(view.id, VmTask::Change(view.start)));
+            add(Part::Verify, &view.name, Task::Vm(view.id, VmTask::VerifyChange));
         }
     }
 
-    fn replacement(&mut self, service: &ServiceSpec, old: &VmView) {
+    fn replacement(&self, service: &ServiceSpec, old: &VmView, mut add: impl FnMut(Part, &str, Task)) {
         let (id, has_files) = (self.new_vm(&old.name), !service.files.is_empty());
         let disk = match self.disposal(old) {
             // A failed trial goes back to it.
@@ -365,25 +389,52 @@ impl List<'_> {
         };
         // The exit code of work is its result, and no reason to run the earlier version again.
         let is_tried = runs(old) || self.trials.get(&old.id).is_some_and(|trial| trial.before.is_some());
-        let before = [
-            (service.vms.len() > 1).then_some(Task::Vm(old.id, VmTask::CheckReplicas)),
-            has_files.then_some(Task::AwaitClient),
-            is_tried.then_some(Task::Vm(id, VmTask::PrepareReplacement(old.id))),
-            Some(Task::Vm(old.id, VmTask::Remove(disk))),
-        ];
-        before.into_iter().flatten().for_each(|task| self.add(&old.name, task));
-        let volume = anonymous::volume_of(&old.name);
-        if options.renew_anonymous
-            && options.selects(&service.name)
-            && self.present.volumes.contains_key(&volume)
-        {
-            self.add(&volume, Task::RenewVolume(self.new_volume(&volume)));
+        let (name, volume) = (old.name.as_str(), anonymous::volume_of(&old.name));
+        if service.vms.len() > 1 {
+            add(Part::CheckReplicas, name, Task::Vm(old.id, VmTask::CheckReplicas));
         }
-        let after = [
-            Some(VmTask::Create(creation)),
-            has_files.then_some(VmTask::CopyFiles),
-            Some(if is_tried { VmTask::Verify } else { VmTask::AwaitReady }),
-        ];
-        after.into_iter().flatten().for_each(|task| self.add(&old.name, Task::Vm(id, task)));
+        if has_files {
+            add(Part::AwaitClient, name, Task::AwaitClient);
+            add(Part::CopyFiles, name, Task::Vm(id, VmTask::CopyFiles));
+        }
+        if is_tried {
+            add(Part::Prepare, name, Task::Vm(id, VmTask::PrepareReplacement(old.id)));
+        }
+        add(Part::Change, name, Task::Vm(old.id, VmTask::Remove(disk)));
+        let renews = options.renew_anonymous
+            && options.selects(&service.name)
+            && self.present.volumes.contains_key(&volume);
+        if renews {
+            add(Part::RenewVolume, &volume, Task::RenewVolume(self.new_volume(&volume)));
+        }
+        add(
+            if renews { Part::CreateAgain } else { Part::Change },
+            name,
+            Task::Vm(id, VmTask::Create(creation)),
+        );
+        add(Part::Verify, name, Task::Vm(id, if is_tried { VmTask::Verify } else { VmTask::AwaitReady }));
+    }
+}
+
+/// What the creations of all services depend on.
+struct NewVms<'a> {
+    /// The application has no VM, and no step creates one yet.
+    is_first: bool,
+    /// A VM of each service.
+    models: HashMap<&'a String, &'a VmView>,
+    sharers: HashMap<&'a String, usize>,
+    /// Those of the present stage.
+    leaders: Leaders,
+}
+
+impl<'a> NewVms<'a> {
+    fn of(wanted: &'a ApplicationSpec, present: &'a Present) -> Self {
+        let models = present.vms.iter().rev().filter_map(|vm| Some((vm.spec.labels.get(SERVICE)?, vm)));
+        Self {
+            is_first: present.vms.is_empty(),
+            models: models.collect(),
+            sharers: sharing::groups(wanted),
+            leaders: Leaders::default(),
+        }
     }
 }

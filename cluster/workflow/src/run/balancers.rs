@@ -9,6 +9,7 @@ use blixard_api::service::{CreateService, UpdateService};
 use blixard_api::vm::{Desired, VmView};
 
 use super::Runner;
+use super::lists::Lists;
 use crate::error::{Error, unless};
 use crate::plan::balancers::{is_common, meets, split_ports, wanted};
 
@@ -19,11 +20,11 @@ impl Runner<'_> {
     }
 
     /// Creates or changes a balancer.
-    pub(super) async fn put_balancer(&self, name: &str) -> Result<(), Error> {
+    pub(super) async fn put_balancer(&self, name: &str, lists: &Lists<'_>) -> Result<(), Error> {
         let Self { client, project, .. } = *self;
         let Some(mut request) = self.balancer(name) else { return Ok(()) };
-        for vm in self.vms().await? {
-            let kept = self.ports_beside(&vm, &request.spec.ports);
+        for vm in lists.vms().await? {
+            let kept = self.ports_beside(vm, &request.spec.ports);
             request.vm_ports.extend(kept.map(|kept| (vm.id.to_string(), kept)));
         }
         let known = unless(404, client.call(endpoint::GetService.at((project, name))).await)?;
@@ -65,21 +66,26 @@ impl Runner<'_> {
     }
 
     /// Removes a balancer. The last replica gets its ports at once, not only after the others are gone.
-    pub(super) async fn remove_balancer(&self, name: &str, service: &str) -> Result<(), Error> {
+    pub(super) async fn remove_balancer(
+        &self,
+        name: &str,
+        service: &str,
+        lists: &Lists<'_>,
+    ) -> Result<(), Error> {
         let service = self.order.application.service(service).filter(|_| self.order.goal != Goal::Remove);
         if let Some(service) = service {
-            self.return_ports(name, service).await?;
+            self.return_ports(name, service, lists).await?;
         }
         unless(404, self.client.call(endpoint::DeleteService.at((self.project, name)).unread()).await)?;
         Ok(())
     }
 
-    async fn return_ports(&self, name: &str, service: &ServiceSpec) -> Result<(), Error> {
+    async fn return_ports(&self, name: &str, service: &ServiceSpec, lists: &Lists<'_>) -> Result<(), Error> {
         let Self { client, project, .. } = *self;
         let Some(balancer) = unless(404, client.call(endpoint::GetService.at((project, name))).await)? else {
             return Ok(());
         };
-        let vms = self.vms().await?;
+        let vms = lists.vms().await?;
         let Some(vm) = vms.iter().find(|vm| service.vms.contains(&vm.name)) else { return Ok(()) };
         let (_, mut ports) = split_ports(service);
         ports.retain(|port| is_common(port) && meets(port, &balancer.spec.ports));

@@ -8,19 +8,19 @@ use blixard_api::vm::{Desired, VmView};
 use serde_json::{Value, json};
 
 use super::Runner;
+use super::lists::Lists;
 use crate::error::Error;
 use crate::exit::{ended, has_failed, is_held, runs};
 use crate::plan::patch::{is_behind, must_stop};
 use crate::plan::reverse::config;
-use crate::survey;
 use crate::wait::VmRef;
 
 impl Runner<'_> {
     /// A VM as it is now, and the patch that it still needs.
-    async fn compared(&self, vm: VmRef<'_>, name: &str) -> Result<(VmView, Value), Error> {
-        let images = survey::images(self.client, self.project).await?;
+    async fn compared(&self, vm: VmRef<'_>, name: &str, lists: &Lists<'_>) -> Result<(VmView, Value), Error> {
+        let images = lists.images().await?;
         let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
-        let patch = self.template(name)?.patch(&view, &images);
+        let patch = self.template(name)?.patch(&view, images);
         Ok((view, patch))
     }
 
@@ -31,8 +31,9 @@ impl Runner<'_> {
         name: &str,
         progress: &Progress,
         trial: &mut Option<Trial>,
+        lists: &Lists<'_>,
     ) -> Result<(), Error> {
-        let (view, patch) = self.compared(vm, name).await?;
+        let (view, patch) = self.compared(vm, name, lists).await?;
         let restarts =
             match vm.client.call(endpoint::UpdateVm.at((vm.project, vm.name)).dry_run().json(&patch)).await {
                 Ok(plan) => must_stop(&patch) || is_behind(&view) || !plan.next_start.is_empty(),
@@ -76,8 +77,9 @@ impl Runner<'_> {
         name: &str,
         start: u64,
         trial: &mut Option<Trial>,
+        lists: &Lists<'_>,
     ) -> Result<(), Error> {
-        let (view, patch) = self.compared(vm, name).await?;
+        let (view, patch) = self.compared(vm, name, lists).await?;
         if self.order.options.no_start {
             self.stop(vm, &view).await?;
             vm.client.update_vm(vm.project, vm.name, &patch, UpdateOptions::default()).await?;

@@ -11,6 +11,7 @@ use blixard_api::service::ServiceConfig;
 use serde_json::{Value, json};
 
 use super::Runner;
+use super::lists::Lists;
 use super::placement::Beside;
 use crate::error::{Error, unless};
 use crate::plan::balancers::meets;
@@ -29,7 +30,7 @@ fn plain(action: VmAction, id: VmId) -> VmStep {
 
 impl Runner<'_> {
     /// Asks the cluster whether these steps are possible.
-    pub(super) async fn check(&self, steps: &[Step]) -> Result<(), Error> {
+    pub(super) async fn check(&self, steps: &[Step], lists: &Lists<'_>) -> Result<(), Error> {
         let present = survey::present(self.client, self.project, self.order).await?;
         let vms: HashMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm)).collect();
         let (mut all, mut removed, mut last_created) = (vec![], vec![], None);
@@ -40,7 +41,7 @@ impl Runner<'_> {
         let mut unchanged: BTreeMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm.clone())).collect();
         for Step { name, task, .. } in steps {
             if matches!(task, Task::CreateJob | Task::ChangeJob) {
-                jobs.push(self.job(name).await?);
+                jobs.push(self.job(name, lists).await?);
             }
             if let Some(spec) = self.balancer_after(name, task, &present) {
                 for vm in unchanged.values_mut() {
@@ -77,7 +78,7 @@ impl Runner<'_> {
                     let kind = (&template.service.name, &creation.spec);
                     if last_created.replace(kind) != Some(kind) {
                         let mut request = template.request(id, name, &present.images);
-                        beside = self.beside(template.service, &removed).await?;
+                        beside = self.beside(template.service, &removed, lists).await?;
                         inherit::complete(&mut request, creation, beside.constraint());
                         config =
                             json!({ "name": name, "spec": request.spec, "attachments": request.attachments });
@@ -94,7 +95,7 @@ impl Runner<'_> {
                     firsts.entry(template.service.name.clone()).or_insert(id);
                     if creation.replaces {
                         // Later VMs follow the new one, which will be where the old one is.
-                        removed.pop();
+                        removed.retain(|old| vms.get(old).is_none_or(|vm| vm.name != *name));
                     }
                 }
                 _ => continue,

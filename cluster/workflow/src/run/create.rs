@@ -1,21 +1,59 @@
 //! Creates and starts VMs.
 
+use std::collections::HashMap;
+
 use blixard_api::VmId;
 use blixard_api::application_spec::{FILES, FILES_AWAITED};
 use blixard_api::client::ClientError;
 use blixard_api::endpoint;
 use blixard_api::placement::Constraint;
-use blixard_api::rollout::progress::Creation;
+use blixard_api::rollout::progress::{Creation, Step, Task, VmTask};
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{CreateVm, Desired, VmView};
 use serde_json::json;
+use tokio::sync::{Mutex, OnceCell, Semaphore};
 
 use super::Runner;
-use super::placement::Neighbours;
+use super::lists::Lists;
+use super::placement::Beside;
 use crate::error::{Error, Kind, unless};
 use crate::plan::inherit;
 use crate::plan::links::{on_node, unpin};
 use crate::wait::VmRef;
+
+/// Most VMs that are being created at once. A node runs the hooks of only a few requests.
+const CREATIONS_AT_ONCE: usize = 16;
+
+/// The VMs that are created at the same time.
+pub(super) struct Creations<'a> {
+    by_service: HashMap<&'a str, Replicas>,
+    places: Semaphore,
+    /// Its holder decides the node of VMs that must be together and were all removed.
+    deciding: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Replicas {
+    /// An earlier attempt may have created some of them.
+    ids: Vec<VmId>,
+    beside: OnceCell<Beside>,
+    /// The scheduler can avoid only the nodes of replicas that exist, so they take turns.
+    turn: Mutex<()>,
+}
+
+impl<'a> Creations<'a> {
+    pub fn of(runner: &Runner<'a>, steps: &[Step]) -> Self {
+        let mut by_service = HashMap::<&str, Replicas>::new();
+        for step in steps {
+            if let Task::Vm(id, VmTask::Create(_)) = step.task
+                && let Ok(template) = runner.template(&step.name)
+            {
+                by_service.entry(&template.service.name).or_default().ids.push(id);
+            }
+        }
+        Self { by_service, places: Semaphore::new(CREATIONS_AT_ONCE), deciding: Mutex::new(()) }
+    }
+}
 
 impl Runner<'_> {
     pub(super) async fn create(
@@ -23,23 +61,33 @@ impl Runner<'_> {
         id: VmId,
         name: &str,
         creation: &Creation,
-        neighbours: &Neighbours,
+        all: &Creations<'_>,
+        lists: &Lists<'_>,
     ) -> Result<(), Error> {
         let template = self.template(name)?;
-        let mut request = template.request(id, name, neighbours.images(self).await?);
+        let mut request = template.request(id, name, lists.images().await?);
         if !template.service.files.is_empty() {
             request.spec.labels.insert(FILES.into(), FILES_AWAITED.into());
         }
-        let beside = neighbours.constraint(self, template.service).await?;
-        inherit::complete(&mut request, creation, beside);
+        let (service, alone) = (template.service, Replicas::default());
+        let Replicas { ids, beside, turn } = all.by_service.get(service.name.as_str()).unwrap_or(&alone);
+        let mut beside = beside.get_or_try_init(|| self.beside(service, ids, lists)).await?.clone();
+        let mut _deciding = None;
+        if creation.replaces && matches!(beside, Beside::First(_)) && all.by_service.len() > 1 {
+            _deciding = Some(all.deciding.lock().await);
+            beside = Box::pin(self.beside(service, ids, &Lists::new(self))).await?;
+        }
+        inherit::complete(&mut request, creation, beside.constraint());
         let mut own = request.spec.placement.constraints.clone();
-        let preferred = creation.disk_node.clone().or(self.home_for(&request).await?);
+        let preferred = creation.disk_node.clone().or(self.home_for(&request, lists).await?);
         let at_disk = preferred.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
         let view =
             match unless(404, self.client.call(endpoint::GetVm.at((self.project, &id.to_string()))).await)? {
                 Some(view) => view,
                 None => {
-                    let _turn = neighbours.turn(self).await?;
+                    let waits = ids.len() > 1 && lists.spreads().await?;
+                    let _turn = if waits { Some(turn.lock().await) } else { None };
+                    let _place = all.places.acquire().await;
                     self.submit_new(request, creation, at_disk.clone()).await?
                 }
             };

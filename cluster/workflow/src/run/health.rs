@@ -8,7 +8,7 @@ use blixard_api::client::Wait;
 use blixard_api::endpoint;
 use blixard_api::health::HealthState;
 use blixard_api::rollout::StepResult;
-use blixard_api::rollout::progress::{Progress, STEPS_AT_ONCE, Trial};
+use blixard_api::rollout::progress::{Progress, Trial};
 use blixard_api::vm::{Desired, VmView};
 use futures::future::try_join_all;
 
@@ -16,7 +16,7 @@ use super::Runner;
 use crate::error::{Error, Kind, unless};
 use crate::exit::{ended, exit_code, failed, how_it_ended, works};
 use crate::plan::reverse::config;
-use crate::wait::{ONE_WAIT, VmRef};
+use crate::wait::{ONE_WAIT, REQUESTS_AT_ONCE, VmRef};
 
 /// A VM without a health check must have run for this long after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ impl Runner<'_> {
     /// # Errors
     /// A VM is unhealthy or has failed.
     pub async fn all_healthy(&self) -> Result<(), Error> {
-        for names in Vec::from_iter(self.order.application.vms()).chunks(STEPS_AT_ONCE) {
+        for names in Vec::from_iter(self.order.application.vms()).chunks(REQUESTS_AT_ONCE) {
             try_join_all(names.iter().map(|name| self.healthy(self.vm(name), false))).await?;
         }
         Ok(())

@@ -5,6 +5,7 @@ mod change;
 mod check;
 mod create;
 mod health;
+mod lists;
 mod placement;
 mod remove;
 mod repair;
@@ -18,15 +19,17 @@ use std::time::Duration;
 
 use blixard_api::application::JOB_APP_LABEL;
 use blixard_api::application_spec::ServiceSpec;
+use blixard_api::retry::Pauses;
 use blixard_api::rollout::progress::{
-    Advance, HistoryChange, Order, Progress, Step, Task, Trial, Trials, VmTask,
+    Advance, HistoryChange, Order, Progress, Step, Task, Trial, Trials, VmTask, lanes,
 };
 use blixard_api::rollout::{Goal, StepResult};
 use blixard_api::vm::{VmView, grace_default};
 use blixard_api::{Client, ProjectStr, VmId};
 use futures::future::join_all;
 
-use self::placement::Neighbours;
+use self::create::Creations;
+use self::lists::Lists;
 use crate::error::{Error, Kind};
 use crate::plan::compare::plan;
 use crate::plan::patch::Template;
@@ -34,6 +37,12 @@ use crate::plan::present::Present;
 use crate::plan::steps::steps;
 use crate::wait::VmRef;
 use crate::{revision, survey};
+
+/// For how long the steps of a lane are repeated while a rate limit refuses them.
+const RATE_LIMIT_TIME: Duration = Duration::from_secs(30);
+
+/// How a step has ended, and the trial of its VM if that has changed.
+type Outcome = (Result<StepResult, Error>, Option<(VmId, Option<Trial>)>);
 
 /// Carries out an order with the requests of one user.
 #[derive(Clone, Copy)]
@@ -112,29 +121,59 @@ impl<'a> Runner<'a> {
 
     /// A failure does not cancel the other steps, which may have stopped their VMs by then.
     async fn current_steps(&self, progress: &Progress) -> Advance {
-        let neighbours = Neighbours::of(progress.current());
-        let work: Vec<_> =
-            progress.current().iter().map(|step| self.step(step, progress, &neighbours)).collect();
-        let mut advance = Advance::default();
-        for (result, trial) in join_all(work).await {
-            advance.trials.extend(trial);
-            advance.results.push(result.unwrap_or_else(|error| {
-                advance.error.get_or_insert(error.into());
-                StepResult::Failed
-            }));
+        let (creations, lists) = (Creations::of(self, progress.current()), Lists::new(self));
+        let (lanes, mut advance) = (Vec::from_iter(lanes(progress.current())), Advance::default());
+        let work: Vec<_> = lanes.iter().map(|lane| self.lane(lane, progress, &creations, &lists)).collect();
+        let outcomes = join_all(work).await;
+        for (lane, mut outcomes) in lanes.iter().zip(outcomes) {
+            // All lanes together could use up a rate limit again and again, so these continue one by one.
+            let mut pauses = Pauses::default();
+            while lanes.len() > 1
+                && outcomes.iter().any(is_rate_limited)
+                && let Some(pause) = pauses.within(RATE_LIMIT_TIME, None)
+            {
+                tokio::time::sleep(pause).await;
+                outcomes = Box::pin(self.lane(lane, progress, &creations, &lists)).await;
+            }
+            for (result, trial) in outcomes {
+                advance.trials.extend(trial);
+                advance.results.push(result.unwrap_or_else(|error| {
+                    advance.error.get_or_insert(error.into());
+                    StepResult::Failed
+                }));
+            }
         }
         advance
     }
 
-    /// Also returns the trial of the step's VM, if that has changed.
+    /// Carries out steps one after the other, and skips those after a failure.
+    async fn lane(
+        &self,
+        steps: &[Step],
+        progress: &Progress,
+        creations: &Creations<'_>,
+        lists: &Lists<'_>,
+    ) -> Vec<Outcome> {
+        let mut outcomes = Vec::<Outcome>::new();
+        for step in steps {
+            outcomes.push(if outcomes.iter().all(|(result, _)| result.is_ok()) {
+                self.step(step, progress, creations, lists).await
+            } else {
+                (Ok(StepResult::Skipped), None)
+            });
+        }
+        outcomes
+    }
+
     async fn step(
         &self,
         step: &Step,
         progress: &Progress,
-        neighbours: &Neighbours,
-    ) -> (Result<StepResult, Error>, Option<(VmId, Option<Trial>)>) {
+        creations: &Creations<'_>,
+        lists: &Lists<'_>,
+    ) -> Outcome {
         let Task::Vm(id, task) = &step.task else {
-            return (Box::pin(self.other_step(step, progress)).await, None);
+            return (Box::pin(self.other_step(step, progress, lists)).await, None);
         };
         let (text, name, before) = (id.to_string(), step.name.as_str(), progress.trials.get(id));
         let (vm, mut trial) = (self.vm(&text), before.cloned());
@@ -144,7 +183,7 @@ impl<'a> Runner<'a> {
                 Box::pin(self.remove(vm, *disk, is_awaited)).await.map(|()| trial = None)
             }
             VmTask::AwaitRemoval => self.await_removal(vm, name).await,
-            VmTask::Create(creation) => Box::pin(self.create(*id, name, creation, neighbours)).await,
+            VmTask::Create(creation) => Box::pin(self.create(*id, name, creation, creations, lists)).await,
             VmTask::PrepareReplacement(old) => {
                 Box::pin(self.successor_trial(*old, progress)).await.map(|new| trial = Some(new))
             }
@@ -153,15 +192,17 @@ impl<'a> Runner<'a> {
             VmTask::StoreGrace => self.store_grace(vm, name).await,
             VmTask::AwaitReady => Box::pin(self.ready(vm)).await.map(drop),
             VmTask::CheckReplicas => Box::pin(self.check_replicas(vm, name, progress)).await,
-            VmTask::PrepareChange => Box::pin(self.prepare_change(vm, name, progress, &mut trial)).await,
-            VmTask::Change(start) => Box::pin(self.change(vm, name, *start, &mut trial)).await,
+            VmTask::PrepareChange => {
+                Box::pin(self.prepare_change(vm, name, progress, &mut trial, lists)).await
+            }
+            VmTask::Change(start) => Box::pin(self.change(vm, name, *start, &mut trial, lists)).await,
             VmTask::VerifyChange | VmTask::Verify if trial.is_none() => {
                 return (Ok(StepResult::Skipped), None);
             }
             VmTask::VerifyChange | VmTask::Verify => Box::pin(self.verify(vm, &mut trial)).await,
         };
         if let Some(ended) = before.filter(|_| result.is_ok() && trial.is_none()) {
-            Box::pin(self.discard_predecessor(*id, ended, &progress.trials)).await;
+            Box::pin(self.discard_predecessor(*id, ended, &progress.trials, lists)).await;
         }
         (result.map(|()| StepResult::Done), (trial.as_ref() != before).then_some((*id, trial)))
     }
@@ -189,6 +230,10 @@ impl<'a> Runner<'a> {
             self.order.application.stop_grace_seconds(view).map(|seconds| u64::from(seconds) * 1000);
         self.order.options.stop_grace_ms.or(of_file).or(view.spec.stop_grace_ms).unwrap_or_else(grace_default)
     }
+}
+
+fn is_rate_limited((result, _): &Outcome) -> bool {
+    matches!(result, Err(Error::Client(error)) if error.status() == Some(429))
 }
 
 fn is_change(step: &Step) -> bool {

@@ -7,12 +7,11 @@ use blixard_api::vm::VmView;
 use blixard_api::{VmId, client};
 
 use super::Runner;
-use super::placement::Neighbours;
+use super::lists::Lists;
 use crate::error::Error;
 use crate::plan::links::on_node;
 use crate::plan::present::{Images, short};
 use crate::plan::repair::{Repair, repairs};
-use crate::survey;
 
 impl Runner<'_> {
     /// Replaces the lost replicas of all services. `nodes` are those that are not down.
@@ -20,14 +19,15 @@ impl Runner<'_> {
     /// # Errors
     /// The first refusal. The other services are still repaired.
     pub async fn repair(&self, nodes: &BTreeSet<String>, trials: &Trials) -> Result<(), Error> {
-        let (vms, images) = (self.vms().await?, survey::images(self.client, self.project).await?);
+        let before = Lists::new(self);
+        let (vms, images) = (before.vms().await?, before.images().await?);
         let (wanted, mut result) = (&self.order.application, Ok(()));
-        let spreads = self.spreads().await?;
+        let spreads = before.spreads().await?;
         for service in &wanted.services {
-            let neighbours = Neighbours::of(&[]);
-            for repair in repairs(wanted, service, &vms, &images, nodes, trials, spreads) {
+            let lists = Lists::new(self);
+            for repair in repairs(wanted, service, vms, images, nodes, trials, spreads) {
                 let done = match repair {
-                    Repair::Create(name, model) => self.create_like(name, model, &images, &neighbours).await,
+                    Repair::Create(name, model) => self.create_like(name, model, images, &lists).await,
                     Repair::Move(vm, node) => self.set_constraints(vm.id, node.map(on_node).as_slice()).await,
                 };
                 if done.is_err() {
@@ -44,7 +44,7 @@ impl Runner<'_> {
         name: &str,
         model: &VmView,
         images: &Images,
-        neighbours: &Neighbours,
+        lists: &Lists<'_>,
     ) -> Result<(), Error> {
         let template = self.template(name)?;
         let mut request =
@@ -56,7 +56,7 @@ impl Runner<'_> {
             let digest = &model.image_digest;
             spec.image = images.reference(&spec.image, digest).unwrap_or(digest).to_owned();
         }
-        spec.placement.constraints.extend(neighbours.constraint(self, template.service).await?);
+        spec.placement.constraints.extend(self.beside(template.service, &[], lists).await?.constraint());
         self.client.create_vm(self.project, &request).await?;
         Ok(())
     }

@@ -14,6 +14,7 @@ use blixard_api::{VmId, client, endpoint};
 use serde_json::{Value, json};
 
 use super::Runner;
+use super::lists::Lists;
 use crate::error::{Error, unless};
 use crate::exit::ended;
 use crate::plan::disks::is_root_layer;
@@ -129,7 +130,7 @@ impl Runner<'_> {
         let patch = back_to(before, &config(&client.call(endpoint::GetVm.at((project, &id))).await?), image);
         client.update_vm(project, &id, &patch, UpdateOptions::default()).await?;
         if let Some(vm) = leftover {
-            self.discard_disk(vm).await;
+            self.discard_disk(vm, &Lists::new(self)).await;
         }
         Ok(id)
     }

@@ -9,6 +9,7 @@ use blixard_api::rollout::progress::{Progress, Step, Task};
 use blixard_api::vm::Desired;
 use blixard_api::{JobId, client, endpoint};
 
+use super::lists::Lists;
 use super::{Runner, entry};
 use crate::error::{Error, unless};
 use crate::plan::jobs;
@@ -16,7 +17,12 @@ use crate::wait::DONE_TIME;
 
 impl Runner<'_> {
     /// Carries out a step that is not about one VM.
-    pub(super) async fn other_step(&self, step: &Step, progress: &Progress) -> Result<StepResult, Error> {
+    pub(super) async fn other_step(
+        &self,
+        step: &Step,
+        progress: &Progress,
+        lists: &Lists<'_>,
+    ) -> Result<StepResult, Error> {
         let Self { client, project, .. } = *self;
         let (wanted, name) = (&self.order.application, step.name.as_str());
         match step.task {
@@ -33,16 +39,16 @@ impl Runner<'_> {
             Task::CreateVolume(id) => return Ok(self.create_volume(id, name).await?),
             Task::RenewVolume(id) => self.renew_volume(id, name).await?,
             Task::KeepVolume(id) => return Ok(self.keep_volume(id, name).await?),
-            Task::CheckSteps => self.check(progress.remaining()).await?,
+            Task::CheckSteps => self.check(progress.remaining(), lists).await?,
             Task::AwaitService(until) => return self.await_service(name, until).await,
             Task::AwaitClient | Task::Vm(..) => {}
             Task::CreateJob | Task::ChangeJob => {
-                drop(client.put_job(project, name, &self.job(name).await?).await?)
+                drop(client.put_job(project, name, &self.job(name, lists).await?).await?)
             }
             Task::RemoveJob => self.remove_job(name).await?,
-            Task::CreateBalancer | Task::ChangeBalancer => Box::pin(self.put_balancer(name)).await?,
+            Task::CreateBalancer | Task::ChangeBalancer => Box::pin(self.put_balancer(name, lists)).await?,
             Task::FreePorts => self.free_ports(name).await?,
-            Task::RemoveBalancer(ref service) => Box::pin(self.remove_balancer(name, service)).await?,
+            Task::RemoveBalancer(ref service) => Box::pin(self.remove_balancer(name, service, lists)).await?,
             Task::RemoveNetwork => {
                 match client.call(endpoint::DeleteNetwork.at((project, name)).unread()).await {
                     // Forks and VMs that were kept may be in it.
@@ -84,11 +90,11 @@ impl Runner<'_> {
     }
 
     /// The request for the job with this name.
-    pub(super) async fn job(&self, name: &str) -> Result<CreateJob, Error> {
+    pub(super) async fn job(&self, name: &str, lists: &Lists<'_>) -> Result<CreateJob, Error> {
         let job = entry(&self.order.application.jobs, name)?;
         let mut spec = jobs::spec(job);
         spec.labels.extend(jobs::labels(job, &self.order.application.name));
-        spec.placement.constraints.extend(self.beside_others(job, &[]).await?);
+        spec.placement.constraints.extend(self.beside(job, &[], lists).await?.constraint());
         Ok(CreateJob {
             id: JobId::from_parts(client::now_ms(), client::random()?),
             name: Some(name.to_owned()),

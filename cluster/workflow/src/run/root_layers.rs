@@ -6,6 +6,7 @@ use blixard_api::rollout::progress::{Trial, Trials};
 use blixard_api::storage::disk_name;
 
 use super::Runner;
+use super::lists::Lists;
 use crate::plan::disks::is_root_layer;
 use crate::upgrade::has_copied_secrets;
 
@@ -18,22 +19,28 @@ pub(super) fn is_awaited(trials: &Trials, old: VmId, except: VmId) -> bool {
 
 impl Runner<'_> {
     /// Cleans up after the trial of the VM `id`, which has ended without going back.
-    pub(super) async fn discard_predecessor(&self, id: VmId, trial: &Trial, trials: &Trials) {
+    pub(super) async fn discard_predecessor(
+        &self,
+        id: VmId,
+        trial: &Trial,
+        trials: &Trials,
+        lists: &Lists<'_>,
+    ) {
         if let (Some(old), Some(before)) = (&trial.predecessor, &trial.before)
             && is_root_layer(&before.spec)
             && !has_copied_secrets(&before.attachments)
             && !is_awaited(trials, old.id, id)
         {
-            self.discard_disk(old.id).await;
+            self.discard_disk(old.id, lists).await;
         }
     }
 
     /// Deletes the disk that a VM has given up last. A failure only leaves a disk that its user can remove,
     /// so it does not fail the rollout.
-    pub(super) async fn discard_disk(&self, vm: VmId) {
+    pub(super) async fn discard_disk(&self, vm: VmId, lists: &Lists<'_>) {
         let Self { client, project, .. } = *self;
-        let kept = client.list_volumes(project, None).await.unwrap_or_default().items;
-        let own = kept.into_iter().filter(|disk| disk.vm == vm && disk.project == project && !disk.diverged);
+        let kept = lists.kept_disks().await;
+        let own = kept.iter().filter(|disk| disk.vm == vm && disk.project == project && !disk.diverged);
         // A disk that is or was on a storage stays as a volume. A kept disk is then from before its move.
         let deleted = client.call(endpoint::DeleteVolume.at((project, &disk_name(vm))).unread()).await;
         if deleted.is_err_and(|error| matches!(error.status(), Some(403 | 404)))

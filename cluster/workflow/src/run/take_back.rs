@@ -4,15 +4,15 @@ use blixard_api::VmId;
 use blixard_api::endpoint;
 use blixard_api::rollout::progress::{Advance, Progress, Step, Task, Trial, VmTask};
 use blixard_api::rollout::{RolloutError, StepResult};
-use blixard_api::update::RunningConfig;
 use blixard_api::vm::Desired;
+use futures::future::join_all;
 use serde_json::Value;
 
 use super::Runner;
+use super::lists::Lists;
 use crate::error::Error;
 use crate::exit::has_failed;
 use crate::plan::reverse::{config, reverse};
-use crate::survey;
 
 /// How often a change is taken back again if others change the VM at the same time.
 const TRIES_MAX: usize = 8;
@@ -23,7 +23,10 @@ impl Runner<'_> {
         let failed =
             progress.finished().find(|(_, result)| *result == StepResult::Failed).map(|(step, _)| step);
         let mut advance = Advance { has_ended: true, ..Advance::default() };
-        for (id, trial) in &progress.trials {
+        let lists = Lists::new(self);
+        let work: Vec<_> =
+            progress.trials.iter().map(|(id, trial)| self.go_back(*id, trial, &lists)).collect();
+        for ((id, trial), result) in progress.trials.iter().zip(join_all(work).await) {
             let mut outcome = "It keeps its new configuration".to_owned();
             if let Some(before) = &trial.before {
                 // The cluster keeps no earlier settings of an image, so their change cannot be taken back.
@@ -31,7 +34,7 @@ impl Runner<'_> {
                     (&after.spec, &after.image_digest) == (&before.spec, &before.image_digest)
                         && after.attachments.copies == before.attachments.copies
                 });
-                match self.go_back(*id, trial, before).await {
+                match result {
                     Ok(()) => {
                         outcome = "It has its earlier configuration again".into();
                         if is_alike {
@@ -69,8 +72,9 @@ impl Runner<'_> {
     }
 
     /// Takes back a change. What another user has changed since stays.
-    async fn go_back(&self, id: VmId, trial: &Trial, before: &RunningConfig) -> Result<(), Error> {
-        let (id, images) = (id.to_string(), survey::images(self.client, self.project).await?);
+    async fn go_back(&self, id: VmId, trial: &Trial, lists: &Lists<'_>) -> Result<(), Error> {
+        let Some(before) = &trial.before else { return Ok(()) };
+        let (id, images) = (id.to_string(), lists.images().await?);
         let vm = self.vm(&id);
         let image =
             images.reference(&before.spec.image, &before.image_digest).unwrap_or(&before.image_digest);
