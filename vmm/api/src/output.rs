@@ -11,6 +11,7 @@
 //! goes first, and at least [`HALF_BYTES`] stay. Readers need no lock: the writer sets `end` after it has
 //! written a record, and a reader checks the number of a half again after it has read from it.
 
+use std::collections::BTreeSet;
 use std::io;
 
 /// Size of a half in bytes, with its header and the headers of its records.
@@ -184,6 +185,31 @@ impl OutputReader {
         Ok(!Half::read_both(&mut read)?.is_empty())
     }
 
+    /// The position of a record that begins at most `bytes` before the end. `None` if the file is not that
+    /// long, or if these bytes do not show where a record begins.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn near_end(
+        mut bytes: u64,
+        mut read: impl FnMut(&mut [u8], u64) -> io::Result<usize>,
+    ) -> io::Result<Option<Self>> {
+        let mut halves = Half::read_both(&mut read)?;
+        halves.sort_by_key(|half| half.number);
+        for half in halves.into_iter().rev() {
+            let Some(from) = half.end.checked_sub(bytes).filter(|from| *from >= HALF_HEADER) else {
+                bytes -= half.end - HALF_HEADER;
+                continue;
+            };
+            let mut window = vec![0; usize::try_from(bytes.min(READ_BYTES)).unwrap_or(0)];
+            let count = read(&mut window, begin_of(half.number) + from)?;
+            window.truncate(count);
+            let found = boundary(&window).and_then(|at| u64::try_from(at).ok()).filter(|at| *at <= bytes);
+            return Ok(found.map(|at| Self { number: half.number, at: from + at }));
+        }
+        Ok(None)
+    }
+
     /// The next records; none if there are no more yet. A reader that is too slow misses the oldest ones.
     ///
     /// # Errors
@@ -231,20 +257,40 @@ impl OutputReader {
     }
 }
 
+/// The stream, length and time of the record at the beginning of `bytes`.
+fn header(bytes: &[u8]) -> Option<(OutputStream, usize, u64)> {
+    let [kind, _, _, _, a, b, c, d, time @ ..] = bytes.first_chunk::<RECORD_HEADER>()?;
+    let stream = match kind {
+        1 => OutputStream::Stdout,
+        2 => OutputStream::Stderr,
+        _ => return None,
+    };
+    let length = usize::try_from(u32::from_le_bytes([*a, *b, *c, *d])).ok()?;
+    (length <= RECORD_BYTES_MAX).then_some((stream, length, u64::from_le_bytes(*time)))
+}
+
+/// Where a record certainly begins in bytes that begin anywhere. Output can look like a header. But one real
+/// header lies within the length of a record, so a place is certain if all that look like one lead to it.
+fn boundary(bytes: &[u8]) -> Option<usize> {
+    let next = |at: usize| Some(at + RECORD_HEADER + header(bytes.get(at..)?)?.1);
+    let longest = RECORD_HEADER + RECORD_BYTES_MAX;
+    bytes.get(longest + RECORD_HEADER)?;
+    let mut places: BTreeSet<usize> = (0..longest).filter_map(next).collect();
+    while places.len() > 1 {
+        let first = places.pop_first().filter(|at| at + RECORD_HEADER <= bytes.len())?;
+        places.extend(next(first));
+    }
+    places.pop_first()
+}
+
 /// The whole records at the beginning of `bytes`, and their length.
 fn decode(bytes: &[u8]) -> (Vec<OutputRecord>, u64) {
     let (mut records, mut rest) = (vec![], bytes);
-    while let Some(([kind, _, _, _, a, b, c, d, time @ ..], after)) =
-        rest.split_first_chunk::<RECORD_HEADER>()
+    while let Some((stream, length, time_ms)) = header(rest)
+        && let Some((bytes, next)) =
+            rest.get(RECORD_HEADER..).and_then(|after| after.split_at_checked(length))
     {
-        let stream = match kind {
-            1 => OutputStream::Stdout,
-            2 => OutputStream::Stderr,
-            _ => break,
-        };
-        let length = usize::try_from(u32::from_le_bytes([*a, *b, *c, *d])).unwrap_or(usize::MAX);
-        let Some((bytes, next)) = after.split_at_checked(length) else { break };
-        records.push(OutputRecord { stream, time_ms: u64::from_le_bytes(*time), bytes: bytes.to_vec() });
+        records.push(OutputRecord { stream, time_ms, bytes: bytes.to_vec() });
         rest = next;
     }
     (records, u64::try_from(bytes.len() - rest.len()).unwrap_or(0))
@@ -353,6 +399,32 @@ mod tests {
             writer.append(0, &[(OutputStream::Stdout, &block(number))], &mut write).unwrap();
         }
         assert!(*seen.borrow() == (0..20).map(block).collect::<Vec<_>>().concat());
+    }
+
+    #[test]
+    fn a_reader_begins_near_the_end_with_a_real_record_whatever_the_output_looks_like() {
+        // Each of these leads to the next real header, or over it to the one after that.
+        let forged = |length: u32| [[2, 0, 0, 0], length.to_le_bytes(), [9; 4], [9; 4]].concat();
+        let piece = [forged(16 + 16 + 48), forged(16), forged(0)].concat();
+        for (piece, count) in [(piece, 140_000), (b"line\n".repeat(13_000), 140)] {
+            let file = Memory::default();
+            let pieces = vec![(OutputStream::Stdout, piece.as_slice()); count];
+            let mut write = |from: &[u8], at| {
+                file.write(from, at);
+                Ok(())
+            };
+            file.writer().append(7, &pieces, &mut write).unwrap();
+            let near = |bytes| OutputReader::near_end(bytes, |into, at| file.read(into, at)).unwrap();
+            for bytes in [200_000, 200_023, 200_041, 1_000_000] {
+                let mut reader = near(bytes).unwrap();
+                let all = std::iter::from_fn(|| Some(file.next(&mut reader)).filter(|it| !it.is_empty()));
+                let records: Vec<_> = all.flatten().collect();
+                assert!(records.iter().all(|it| it.time_ms == 7 && it.bytes == piece), "{bytes}");
+                let length = (records.len() * (piece.len() + RECORD_HEADER)) as u64;
+                assert!((bytes - 140_000..=bytes).contains(&length), "{length} of {bytes}");
+            }
+            assert!(near(2 * HALF_BYTES).is_none());
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::UNIX_EPOCH;
 
-use blixard_vmm_api::output::{OutputReader, OutputStream};
+use blixard_vmm_api::output::{HALF_BYTES, OutputReader, OutputStream};
 
 use super::log_lines::{Lines, Wanted};
 
@@ -14,6 +14,8 @@ use super::log_lines::{Lines, Wanted};
 const CHUNK: usize = 64 << 10;
 /// How far back the beginning of the last lines of a console is searched, in bytes.
 const TAIL_BYTES_MAX: u64 = 64 << 20;
+/// The last lines of recorded output are first searched in so many bytes, and then in four times as many.
+const FIRST_TAIL_BYTES: u64 = 96 << 10;
 /// Most pieces of recorded output that are read in a row. A whole file has fewer, but a writer can always be
 /// ahead of its readers.
 const PIECES_MAX: usize = 256;
@@ -75,19 +77,15 @@ impl Source {
         let mut output =
             Output { file, reader: OutputReader::default(), only, lines: Lines::new(wanted), skip: 0 };
         let Some(last) = tail else { return Ok(Self::Output(output)) };
-        let begin = (output.reader.clone(), output.lines.clone());
-        let (mut lines, mut is_partial) = (0_u64, false);
-        for _ in 0..PIECES_MAX {
-            let Some(bytes) = output.next()? else { break };
-            lines += u64::try_from(bytes.iter().filter(|byte| **byte == b'\n').count()).unwrap_or(0);
-            is_partial = bytes.last().map_or(is_partial, |last| *last != b'\n');
+        let windows = std::iter::successors(Some(FIRST_TAIL_BYTES), |bytes| Some(bytes * 4));
+        for bytes in windows.take_while(|bytes| *bytes < 2 * HALF_BYTES) {
+            let Some(begin) = OutputReader::near_end(bytes, &output.file)? else { continue };
+            // The first line may have begun earlier, so a whole one must follow it before the wanted ones.
+            if output.go_to_last(last, begin, wanted)? > last.saturating_add(1) {
+                return Ok(Self::Output(output));
+            }
         }
-        // An unfinished last line counts as a line.
-        lines += u64::from(is_partial);
-        if last > 0 {
-            (output.reader, output.lines) = begin;
-            output.skip = lines.saturating_sub(last);
-        }
+        output.go_to_last(last, OutputReader::default(), wanted)?;
         Ok(Self::Output(output))
     }
 
@@ -155,6 +153,23 @@ impl Source {
 }
 
 impl Output {
+    /// Continues with the `last` lines of those from `begin` on. Returns the number of all these lines.
+    fn go_to_last(&mut self, last: u64, begin: OutputReader, wanted: Wanted) -> io::Result<u64> {
+        (self.reader, self.lines) = (begin.clone(), Lines::new(wanted));
+        let (mut lines, mut is_partial) = (0_u64, false);
+        for _ in 0..PIECES_MAX {
+            let Some(bytes) = self.next()? else { break };
+            lines += u64::try_from(bytes.iter().filter(|byte| **byte == b'\n').count()).unwrap_or(0);
+            is_partial = bytes.last().map_or(is_partial, |last| *last != b'\n');
+        }
+        // An unfinished last line counts as a line.
+        lines += u64::from(is_partial);
+        if last > 0 {
+            (self.reader, self.lines, self.skip) = (begin, Lines::new(wanted), lines.saturating_sub(last));
+        }
+        Ok(lines)
+    }
+
     /// What is wanted of the next records, which may be nothing; `None` if there are no more.
     fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let records = self.reader.next(&self.file)?;
@@ -293,6 +308,32 @@ mod tests {
         assert_eq!(read(None, 2, 5), "2\n3\n4\n");
         assert_eq!((read(Some(2), 2, 5), read(Some(9), 4, 9)), ("3\n4\n".into(), "4\n5\n".into()));
         assert_eq!(read(Some(1), 6, 9), "");
+    }
+
+    #[test]
+    fn the_last_lines_of_a_long_log_cost_what_those_of_a_short_one_do() {
+        let tail = |count: usize, last: usize| {
+            let file = tempfile::tempfile().unwrap();
+            let text: String = (0..count).map(|number| format!("{number:059}\n")).collect();
+            // Records do not end with lines.
+            let pieces = Vec::from_iter(text.as_bytes().chunks(1000).map(|it| (OutputStream::Stdout, it)));
+            let mut writer = OutputWriter::open(|into, at| file.read_at(into, at)).unwrap();
+            writer.append(0, &pieces, &mut |from, at| file.write_all_at(from, at)).unwrap();
+            let bytes = std::sync::Arc::new(Mutex::new(0));
+            let counter = std::sync::Arc::clone(&bytes);
+            let counted = move |into: &mut [u8], at: u64| {
+                file.read_at(into, at).inspect(|count| *counter.lock().unwrap() += count)
+            };
+            let mut source =
+                Source::recorded(Box::new(counted), None, Some(last as u64), Wanted::default()).unwrap();
+            let all = std::iter::from_fn(|| Some(source.read().unwrap()).filter(|it| !it.is_empty()));
+            assert!(all.collect::<Vec<_>>().concat() == text.as_bytes()[(count - last) * 60..], "{last}");
+            *bytes.lock().unwrap()
+        };
+        assert!(tail(100_000, 1) < 2 * tail(2_000, 1).min(200_000));
+        // These lie in both halves of the file.
+        assert!(tail(140_000, 4_000) < 2 << 20);
+        tail(3_000, 3_000);
     }
 
     #[test]
