@@ -7,6 +7,7 @@ use blixard_api::client::Host;
 use blixard_api::token::ApiToken;
 
 use crate::holders::Holders;
+use crate::listings::Listings;
 use crate::seal::Key;
 use crate::settings::{Settings, StartError};
 
@@ -17,6 +18,8 @@ pub struct Gateway {
     pub settings: Settings,
     pub key: Key,
     pub holders: Holders,
+    /// By the digest of the token and the path with its filters.
+    pub listings: Listings<Vec<u8>>,
     /// `HOST:PORT` of the node.
     node: String,
 }
@@ -32,7 +35,7 @@ impl Gateway {
             what: format!("cannot use the key file {}", settings.key_file.display()),
             source,
         })?;
-        Ok(Self { settings, key, holders: Holders::default(), node })
+        Ok(Self { settings, key, holders: Holders::default(), listings: Listings::default(), node })
     }
 
     /// A client with the rights of this token. The gateway has no other way to reach the node.

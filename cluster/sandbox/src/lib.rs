@@ -11,6 +11,7 @@ mod error;
 mod gateway;
 mod guest;
 mod holders;
+mod listings;
 mod places;
 mod record;
 mod seal;

@@ -1,12 +1,14 @@
 //! Lists sandboxes, in pages.
 
+use std::time::Instant;
+
 use axum::Json;
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
-use blixard_api::VmId;
 use blixard_api::endpoint;
 use blixard_api::vm::VmView;
 use jiff::Timestamp;
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -14,6 +16,7 @@ use super::options;
 use super::view::Found;
 use crate::caller::Caller;
 use crate::error::Error;
+use crate::listings::{Entries, Position};
 use crate::record::{self, State};
 
 /// Most entries of a page.
@@ -38,17 +41,18 @@ pub enum Order {
     Desc,
 }
 
-/// The position of a VM in a list.
-pub type Position = (u64, VmId);
-
 pub fn position(vm: &VmView) -> Position {
     (vm.created_at_ms, vm.id)
 }
 
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
     let query: Query = options::query(&uri)?;
-    let entries = matching(&caller, &query).await?;
-    page(entries, query.order.unwrap_or(Order::Desc), query.next_token.as_deref(), query.limit)
+    let page = Page {
+        order: query.order.unwrap_or(Order::Desc),
+        token: query.next_token.as_deref(),
+        limit: query.limit,
+    };
+    page.of(&caller, &uri, matching(&caller, &query)).await
 }
 
 /// The list of older SDKs, which has no pages and no paused sandboxes.
@@ -89,27 +93,55 @@ fn pairs(text: &str) -> Vec<(String, String)> {
     form_urlencoded::parse(text.as_bytes()).map(|(key, value)| (decoded(&key), decoded(&value))).collect()
 }
 
-/// Returns the entries after the position in `token`. A page is right even if that entry is gone.
-pub fn page(
-    mut entries: Vec<(Position, Value)>,
-    order: Order,
-    token: Option<&str>,
-    limit: Option<usize>,
-) -> Result<Response, Error> {
-    let limit = limit.unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX);
-    let compare = |a: &Position, b: &Position| if order == Order::Asc { a.cmp(b) } else { b.cmp(a) };
-    if let Some(token) = token {
-        let last = token.split_once('-').and_then(|(ms, id)| Some((ms.parse().ok()?, id.parse().ok()?)));
-        let last: Position = last.ok_or_else(|| Error::invalid("nextToken is not from an earlier page"))?;
-        entries.retain(|(position, _)| compare(position, &last).is_gt());
+/// The page that a request asks for.
+pub struct Page<'a> {
+    pub order: Order,
+    /// The position of the entry before it. The page is right even if that entry is gone.
+    pub token: Option<&'a str>,
+    pub limit: Option<usize>,
+}
+
+impl Page<'_> {
+    /// `read` lists all entries. A further page has those that the first one has read, if that was just now.
+    pub async fn of(
+        self,
+        caller: &Caller,
+        uri: &Uri,
+        read: impl Future<Output = Result<Vec<(Position, Value)>, Error>>,
+    ) -> Result<Response, Error> {
+        let Self { order, token, limit } = self;
+        let compare = |a: &Position, b: &Position| if order == Order::Asc { a.cmp(b) } else { b.cmp(a) };
+        let wrong = || Error::invalid("nextToken is not from an earlier page");
+        let last = token.map(|token| position_in(token).ok_or_else(wrong)).transpose()?;
+        let filters = uri.query().unwrap_or_default().split('&').filter(|it| !it.starts_with("nextToken="));
+        let key = format!("{} {}?{}", caller.token, uri.path(), Vec::from_iter(filters).join("&"));
+        let key = digest(&SHA256, key.as_bytes()).as_ref().to_vec();
+        let (read_at, entries) = match caller.gateway.listings.take(&key).filter(|_| last.is_some()) {
+            Some(known) => {
+                // The key may have been revoked since.
+                caller.client.call(endpoint::GetCaller.at([])).await?;
+                known
+            }
+            None => {
+                let (read_at, mut entries) = (Instant::now(), read.await?);
+                entries.sort_by(|(a, _), (b, _)| compare(a, b));
+                (read_at, Entries::from(entries))
+            }
+        };
+        let begin = entries.partition_point(|(at, _)| last.is_some_and(|last| compare(at, &last).is_le()));
+        let end = entries.len().min(begin + limit.unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX));
+        let shown = entries.get(begin..end).unwrap_or_default();
+        let mut response = Json(Vec::from_iter(shown.iter().map(|(_, entry)| entry))).into_response();
+        let next = shown.last().filter(|_| end < entries.len()).map(|((ms, id), _)| format!("{ms}-{id}"));
+        if let Some(next) = next.and_then(|text| HeaderValue::try_from(text).ok()) {
+            response.headers_mut().insert("x-next-token", next);
+            caller.gateway.listings.keep(key, read_at, entries);
+        }
+        Ok(response)
     }
-    entries.sort_by(|(a, _), (b, _)| compare(a, b));
-    let has_more = entries.len() > limit;
-    entries.truncate(limit);
-    let next = entries.last().filter(|_| has_more).map(|((ms, id), _)| format!("{ms}-{id}"));
-    let mut response = Json(entries.into_iter().map(|(_, entry)| entry).collect::<Vec<_>>()).into_response();
-    if let Some(next) = next.and_then(|text| HeaderValue::try_from(text).ok()) {
-        response.headers_mut().insert("x-next-token", next);
-    }
-    Ok(response)
+}
+
+fn position_in(token: &str) -> Option<Position> {
+    let (ms, id) = token.split_once('-')?;
+    Some((ms.parse().ok()?, id.parse().ok()?))
 }

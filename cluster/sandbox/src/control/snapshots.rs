@@ -14,13 +14,14 @@ use blixard_workflow::wait::DONE_TIME;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::list::{self, Order};
+use super::list::{self, Order, Page};
 use super::options::{self, Others};
 use super::view::{Found, vm_ref};
 use super::{fork, template};
 use crate::body::JsonBody;
 use crate::caller::Caller;
 use crate::error::Error;
+use crate::listings::Position;
 use crate::record::{Record, known_id, sandbox_id, vm_id};
 
 #[derive(Deserialize)]
@@ -94,6 +95,11 @@ async fn replace(caller: Caller, earlier: VmView, id: String) -> Result<(), Erro
 
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
     let query: Query = options::query(&uri)?;
+    let page = Page { order: Order::Desc, token: query.next_token.as_deref(), limit: query.limit };
+    page.of(&caller, &uri, matching(&caller, &query)).await
+}
+
+async fn matching(caller: &Caller, query: &Query) -> Result<Vec<(Position, Value)>, Error> {
     let all = caller.client.call(endpoint::ListVms.at([&caller.project])).await?.items;
     let parent = query
         .sandbox
@@ -105,8 +111,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Error> {
             && parent.is_none_or(|id| id == vm.forked_from)
             && query.name.as_deref().is_none_or(|name| template::untagged(name) == vm.name)
     };
-    let entries = all.iter().filter(fits).map(|vm| (list::position(vm), entry(&vm.name))).collect();
-    list::page(entries, Order::Desc, query.next_token.as_deref(), query.limit)
+    Ok(all.iter().filter(fits).map(|vm| (list::position(vm), entry(&vm.name))).collect())
 }
 
 pub async fn delete(caller: Caller, Path(name): Path<String>) -> Result<StatusCode, Error> {
