@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
 use crate::commands::address::AddressCommand;
 use crate::commands::address_pool::AddressPoolCommand;
@@ -284,4 +284,88 @@ pub enum Command {
         /// An existing folder
         folder: PathBuf,
     },
+}
+
+/// Adds the options or subcommands of a command.
+type Define = fn(clap::Command) -> clap::Command;
+
+/// Defines each command without the others, because building the options of all takes a millisecond. Clap's
+/// own `defer` would replace the help of each command by the comment of its options.
+pub const ALONE: &[(&str, Define)] = &[
+    ("run", RunOptions::augment_args),
+    ("create", CreateOptions::augment_args),
+    ("fork", ForkOptions::augment_args),
+    ("ps", PsOptions::augment_args),
+    ("logs", LogsOptions::augment_args),
+    ("stats", StatsOptions::augment_args),
+    ("top", TopOptions::augment_args),
+    ("ui", UiOptions::augment_args),
+    ("events", EventsOptions::augment_args),
+    ("exec", ExecOptions::augment_args),
+    ("process", group::<ProcessCommand>),
+    ("cp", CopyOptions::augment_args),
+    ("commit", CommitOptions::augment_args),
+    ("file", FileOptions::augment_args),
+    ("port-forward", PortForwardOptions::augment_args),
+    ("console", VmArg::augment_args),
+    ("stop", StopOptions::augment_args),
+    ("kill", KillOptions::augment_args),
+    ("start", StartOptions::augment_args),
+    ("restart", RestartOptions::augment_args),
+    ("pause", PauseOptions::augment_args),
+    ("unpause", PauseOptions::augment_args),
+    ("suspend", PauseOptions::augment_args),
+    ("resume", ResumeOptions::augment_args),
+    ("migrate", MigrateOptions::augment_args),
+    ("copy", CopyVmOptions::augment_args),
+    ("update", UpdateOptions::augment_args),
+    ("rename", RenameOptions::augment_args),
+    ("rm", RemoveOptions::augment_args),
+    ("inspect", VmArgs::augment_args),
+    ("port", PortOptions::augment_args),
+    ("wait", WaitForOptions::augment_args),
+    ("apply", ApplyOptions::augment_args),
+    ("diff", DiffOptions::augment_args),
+    ("delete", DeleteOptions::augment_args),
+    ("compose", ComposeOptions::augment_args),
+    ("scale", ScaleOptions::augment_args),
+    ("rollout", group::<RolloutCommand>),
+    ("pull", PullOptions::augment_args),
+    ("build", BuildOptions::augment_args),
+    ("builder", group::<BuilderCommand>),
+    ("image", group::<ImageCommand>),
+    ("kernel", group::<KernelCommand>),
+    ("cluster", group::<ClusterCommand>),
+    ("join", JoinOptions::augment_args),
+    ("node", group::<NodeCommand>),
+    ("quota", group::<QuotaCommand>),
+    ("defaults", group::<DefaultsCommand>),
+    ("outbound", group::<OutboundCommand>),
+    ("network", group::<NetworkCommand>),
+    ("service", group::<ServiceCommand>),
+    ("address", group::<AddressCommand>),
+    ("address-pool", group::<AddressPoolCommand>),
+    ("job", group::<JobCommand>),
+    ("sandbox", group::<SandboxCommand>),
+    ("secret", group::<SecretCommand>),
+    ("volume", group::<VolumeCommand>),
+    ("storage", group::<StorageCommand>),
+    ("backup", group::<BackupCommand>),
+    ("schedule", group::<ScheduleCommand>),
+    ("share", ShareOptions::augment_args),
+    ("snapshot", SnapshotOptions::augment_args),
+    ("restore", RestoreOptions::augment_args),
+    ("token", group::<TokenCommand>),
+    ("context", group::<ContextCommand>),
+    ("config", group::<ConfigCommand>),
+    ("notify", group::<NotifyCommand>),
+    ("policy", group::<PolicyCommand>),
+    ("audit", AuditOptions::augment_args),
+    ("doctor", DoctorOptions::augment_args),
+    ("bench", group::<BenchCommand>),
+    ("dev", DevOptions::augment_args),
+];
+
+fn group<T: Subcommand>(command: clap::Command) -> clap::Command {
+    T::augment_subcommands(command.subcommand_required(true))
 }

@@ -10,12 +10,9 @@ use std::ffi::OsString;
 
 use clap::{ArgMatches, Args, CommandFactory};
 
-use crate::commands::exec::ExecOptions;
-use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions};
-use crate::commands::run::options::RunOptions;
 use crate::options::global::Global;
-use cli::Cli;
-use project_name::with_names;
+use cli::{ALONE, Cli};
+use project_name::{next_command, with_names};
 use publish::with_ports;
 
 /// All commands with their options and help. `docs/reference/cli/` is generated from them.
@@ -28,19 +25,13 @@ pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     parse_alone(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
 }
 
-/// Parses a frequent command alone, because building the options of all commands takes milliseconds.
-/// Returns `None` for other commands, help and errors.
+/// Parses a command line with the definition of only its command. Returns `None` for help and errors, whose
+/// texts need all commands.
 fn parse_alone(words: &[OsString]) -> Option<ArgMatches> {
-    let command = match words.get(1)?.to_str()? {
-        "exec" => ExecOptions::augment_args(clap::Command::new("exec")),
-        "restart" => RestartOptions::augment_args(clap::Command::new("restart")),
-        "rm" => RemoveOptions::augment_args(clap::Command::new("rm")),
-        "run" => RunOptions::augment_args(clap::Command::new("run")),
-        "start" => StartOptions::augment_args(clap::Command::new("start")),
-        "stop" => StopOptions::augment_args(clap::Command::new("stop")),
-        _ => return None,
-    };
-    parse_with(Global::augment_args(clap::Command::new("blixard")).subcommand(command), words).ok()
+    let program = Global::augment_args(clap::Command::new("blixard"));
+    let word = words.get(next_command(words, 1, &[&program])?)?;
+    let (name, define) = ALONE.iter().find(|(name, _)| word == name)?;
+    parse_with(program.subcommand(define(clap::Command::new(name))), words).ok()
 }
 
 fn parse_with(program: clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {

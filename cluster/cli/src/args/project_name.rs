@@ -28,7 +28,7 @@ pub fn with_names(words: impl IntoIterator<Item = OsString>, program: &Command) 
 }
 
 /// The place of the first word from `at` on that is neither an option nor the value of one.
-fn next_command(words: &[OsString], mut at: usize, commands: &[&Command]) -> Option<usize> {
+pub fn next_command(words: &[OsString], mut at: usize, commands: &[&Command]) -> Option<usize> {
     loop {
         let word = words.get(at)?.to_str()?;
         if !word.starts_with('-') {

@@ -285,11 +285,22 @@ fn a_command_means_the_same_whether_it_is_parsed_alone_or_among_all_commands() {
         "blixard rm -f -q web",
         "blixard start web -o json",
         "blixard stop -t 0 web",
+        "blixard -H ps -q ps -a",
+        "blixard -p web compose -p shop up -d",
+        "blixard volume rm -p shop data",
     ] {
         let among_all = parse_with(Cli::command(), &words(line)).unwrap();
         assert_eq!(meaning(parse_alone(&words(line)).unwrap()), meaning(among_all), "{line}");
     }
-    for line in ["blixard run", "blixard run --help", "blixard run --memory x busybox"] {
+    let all = Cli::command();
+    for (name, define) in ALONE {
+        let (alone, among_all) = (define(clap::Command::new(name)), all.find_subcommand(name).unwrap());
+        let parts = |it: &clap::Command| {
+            format!("{:?}", (Vec::from_iter(it.get_arguments()), Vec::from_iter(it.get_subcommands())))
+        };
+        assert!(parts(&alone) == parts(among_all), "{name}");
+    }
+    for line in ["blixard volume", "blixard run", "blixard run --help", "blixard run --memory x busybox"] {
         let among_all = parse_with(Cli::command(), &words(line)).unwrap_err();
         assert_eq!(super::parse(&words(line)).unwrap_err().to_string(), among_all.to_string(), "{line}");
     }
