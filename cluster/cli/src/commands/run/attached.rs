@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use blixard_api::client::{ClientError, LogsQuery, Stream, Wait};
 use blixard_api::endpoint;
+use blixard_api::vm::VmView;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::mask::MASK;
@@ -31,12 +32,12 @@ const MASKED_NOTE: &[u8] = b"blixard: this command was not connected to the VM a
     is from its log, where secrets are masked; some bytes may be missing\n";
 
 /// Shows the output of the workload until the VM has ended. With `interactive` the workload gets standard
-/// input. Returns whether output came from a record with masked secrets.
-pub async fn follow(vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<bool, CliError> {
+/// input. Returns the VM if it was seen to end, and whether output came from a record with masked secrets.
+pub async fn follow(vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<(Option<VmView>, bool), CliError> {
     let mut output = Output::new(raw);
     let followed = output.follow(vm, interactive, raw).await;
     output.end().await?;
-    followed.map(|()| output.is_masked)
+    followed.map(|view| (view, output.is_masked))
 }
 
 /// The error of a workload that has succeeded, but whose output was shown with masks. A script would
@@ -71,7 +72,12 @@ impl Output {
         }
     }
 
-    async fn follow(&mut self, vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<(), CliError> {
+    async fn follow(
+        &mut self,
+        vm: VmRef<'_>,
+        interactive: bool,
+        raw: bool,
+    ) -> Result<Option<VmView>, CliError> {
         let mut start = None;
         loop {
             let view = vm.wait(&BEGUN, None).await?;
@@ -80,8 +86,10 @@ impl Output {
             }
             let has_secrets = !view.secrets.is_empty();
             if ended(&view) {
-                let is_recorded = self.rest(vm, self.shown, has_secrets).await?;
-                return if is_recorded { Ok(()) } else { console::follow(vm, raw).await };
+                if !self.rest(vm, self.shown, has_secrets).await? {
+                    console::follow(vm, raw).await?;
+                }
+                return Ok(Some(view));
             }
             let stream = match vm.client.exec(vm.project, vm.name).await {
                 Ok(stream) => stream,
@@ -93,8 +101,8 @@ impl Output {
             };
             match self.attach(stream, interactive).await {
                 Ok(_exit) => {
-                    if has_ended(vm, view.start).await? {
-                        return Ok(());
+                    if let Some(view) = end_of(vm, view.start).await? {
+                        return Ok(Some(view));
                     }
                 }
                 Err(PumpError::Output(error)) => return Err(CliError::Output(error)),
@@ -105,7 +113,7 @@ impl Output {
                         // The whole log is shown already, so this only looks for masks.
                         self.rest(vm, (u64::MAX, u64::MAX), has_secrets).await?;
                     }
-                    return Ok(());
+                    return Ok(None);
                 }
                 Err(error) if interactive || matches!(error, PumpError::Refused(_)) => {
                     return Err(lost(vm, error).await);
@@ -185,23 +193,27 @@ impl Output {
 }
 
 async fn write(to: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -> std::io::Result<()> {
+    // A flush starts a thread.
+    if bytes.is_empty() {
+        return Ok(());
+    }
     to.write_all(bytes).await?;
     to.flush().await
 }
 
-/// Waits until a VM whose workload has ended ends too. Returns false if the VM starts again instead.
-pub async fn has_ended(vm: VmRef<'_>, start: u64) -> Result<bool, CliError> {
+/// Waits until a VM whose workload has ended ends too. Returns `None` if the VM starts again instead.
+pub async fn end_of(vm: VmRef<'_>, start: u64) -> Result<Option<VmView>, CliError> {
     loop {
         let wait = Wait { until: vec!["stopped".into(), "failed".into()], time: LOOK };
         match vm.client.wait_vm(vm.project, vm.name, &wait).await {
-            Ok(_) => return Ok(true),
+            Ok(view) => return Ok(Some(view)),
             Err(error) if error.status() == Some(408) => {}
             // A burst of starts can keep a node from replying. The read below has a longer timeout.
             Err(ClientError::NoAnswer { .. }) => {}
             Err(error) => return Err(error.into()),
         }
         if vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.start != start {
-            return Ok(false);
+            return Ok(None);
         }
     }
 }

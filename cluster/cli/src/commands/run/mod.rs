@@ -193,10 +193,10 @@ async fn foreground(
     options: Foreground,
     vm: VmRef<'_>,
 ) -> Result<Option<(VmView, bool)>, CliError> {
-    let mut is_masked = false;
+    let (mut last, mut is_masked) = (None, false);
     let shown = async {
         if !options.tty {
-            is_masked = attached::follow(vm, options.interactive, options.raw).await?;
+            (last, is_masked) = attached::follow(vm, options.interactive, options.raw).await?;
             return Ok(true);
         }
         loop {
@@ -213,7 +213,8 @@ async fn foreground(
             if end? != ConsoleEnd::Closed {
                 return Ok::<bool, CliError>(false);
             }
-            if attached::has_ended(vm, start).await? {
+            last = attached::end_of(vm, start).await?;
+            if last.is_some() {
                 return Ok(true);
             }
         }
@@ -225,6 +226,9 @@ async fn foreground(
             }
         }
         () = interrupted(context, vm) => return Ok(None),
+    }
+    if let Some(view) = last {
+        return Ok(Some((view, is_masked)));
     }
     tokio::select! {
         view = vm.wait(&["stopped", "failed"], None) => Ok(Some((view?, is_masked))),
