@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::error::{CliError, code};
 use crate::local::contexts::{Contexts, DEFAULT, Saved};
-use crate::output::results::{change_each, created, inspect_each, list};
+use crate::output::results::{change_some, created, inspect_each, list};
 use crate::output::{Output, Table};
 use crate::remote::choice::{Choice, Wishes};
 
@@ -111,7 +111,7 @@ pub async fn context(wishes: &Wishes, output: Output, command: ContextCommand) -
             inspect_each(output, &names, async |name| view(wishes, &contexts, &name)).await
         }
         ContextCommand::Rm { force, names } => {
-            change_each(output, &names, async |name| {
+            change_some(1, output, &names, async |name| {
                 Contexts::change(|contexts| remove(contexts, &name, force)).map(|()| name)
             })
             .await

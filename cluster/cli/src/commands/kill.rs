@@ -13,7 +13,7 @@ use crate::error::{CliError, code};
 use crate::exit::ended;
 use crate::options::vm::VmArgs;
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{AUTO_REMOVE_TIME, await_auto_removal, each};
+use crate::remote::lifecycle::{AUTO_REMOVE_TIME, await_auto_removal, each_awaited};
 use crate::remote::pump::{PumpError, converse};
 use crate::remote::{exec, images};
 
@@ -35,7 +35,7 @@ pub struct KillOptions {
 
 /// Sends a signal to each VM, and prints its name.
 pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, CliError> {
-    each(context, "signalling", vms, async |vm: VmRef<'_>| {
+    let ask = async |vm: VmRef<'_>| {
         let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
         // A VM with a restart policy may only pause between two starts.
         let restarts = view.desired == Desired::Running && view.spec.restart.when != RestartWhen::Never;
@@ -51,8 +51,6 @@ pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, C
             vm.client
                 .call(endpoint::StopVm.at((vm.project, vm.name)).json(&StopVm { grace_ms: Some(0) }))
                 .await?;
-            let stopped = vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await?;
-            await_auto_removal(context, &stopped, AUTO_REMOVE_TIME).await;
         } else if stops {
             // Init sends the signal, and the restart policy does not apply.
             vm.client
@@ -65,9 +63,16 @@ pub async fn kill(context: &Context, vms: &[String], signal: u8) -> Result<u8, C
         } else {
             send(context, vm, signal).await?;
         }
-        Ok(Some(view.name))
-    })
-    .await
+        Ok(view)
+    };
+    let wait = async |vm: VmRef<'_>, _: &VmView| {
+        if signal == SIGKILL {
+            let stopped = vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await?;
+            await_auto_removal(context, &stopped, AUTO_REMOVE_TIME).await;
+        }
+        Ok(())
+    };
+    each_awaited(context, "signalling", vms, ask, wait).await
 }
 
 /// The signal that `stop` would send.

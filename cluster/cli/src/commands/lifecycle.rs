@@ -16,7 +16,9 @@ use crate::options::vm::VmArgs;
 use crate::options::wait::{StartWait, WaitOptions};
 use crate::output::{standby, terminal};
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{AUTO_REMOVE_TIME, LONG_GRACE, await_auto_removal, each, started};
+use crate::remote::lifecycle::{
+    AUTO_REMOVE_TIME, LONG_GRACE, await_auto_removal, each, each_awaited, started,
+};
 use crate::units;
 
 /// Options of `stop`.
@@ -137,30 +139,40 @@ pub enum WaitTarget {
 
 /// `stop`.
 pub async fn stop(context: &Context, options: &StopOptions) -> Result<u8, CliError> {
-    each(context, "stopping", &options.vms.vms, async |vm: VmRef<'_>| {
-        stop_one(context, vm, &options.waiting, options.time).await.map(Some)
-    })
-    .await
+    let ask = async |vm: VmRef<'_>| ask_to_stop(vm, options.time).await;
+    let wait =
+        async |vm: VmRef<'_>, view: &VmView| stopped(context, vm, view, &options.waiting, options.time).await;
+    each_awaited(context, "stopping", &options.vms.vms, ask, wait).await
 }
 
-/// Stops a VM, and returns its name. Without `seconds`, it gets its own time to shut down.
-pub async fn stop_one(
+/// Asks a VM to stop. Without `seconds`, it gets its own time to shut down.
+pub async fn ask_to_stop(vm: VmRef<'_>, seconds: Option<u32>) -> Result<VmView, CliError> {
+    let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
+    Ok(vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&request)).await?)
+}
+
+/// Waits for the effect of [`ask_to_stop`], which has returned `view`.
+pub async fn stopped(
     context: &Context,
     vm: VmRef<'_>,
+    view: &VmView,
     waiting: &WaitOptions,
     seconds: Option<u32>,
-) -> Result<String, CliError> {
-    let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
-    let mut view = vm.client.call(endpoint::StopVm.at((vm.project, vm.name)).json(&request)).await?;
-    let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
+) -> Result<(), CliError> {
+    if waiting.no_wait {
+        return Ok(());
+    }
     // A fork that has not started stays suspended.
-    if !waiting.no_wait && !ended(&view) && view.start > 0 {
-        view = vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
+    if !ended(view) && view.start > 0 {
+        let time = waiting.timeout.unwrap_or(DONE_TIME) + grace(view, seconds);
+        vm.wait(&["stopped", "failed"], Some(time)).await?;
     }
-    if !waiting.no_wait {
-        await_auto_removal(context, &view, waiting.timeout.unwrap_or(AUTO_REMOVE_TIME)).await;
-    }
-    Ok(view.name)
+    await_auto_removal(context, view, waiting.timeout.unwrap_or(AUTO_REMOVE_TIME)).await;
+    Ok(())
+}
+
+fn grace(view: &VmView, seconds: Option<u32>) -> Duration {
+    Duration::from_millis(view.spec.grace_ms(seconds.map(units::seconds_in_ms)))
 }
 
 /// `start`.
@@ -168,19 +180,18 @@ pub async fn start(context: &Context, options: &StartOptions) -> Result<u8, CliE
     if options.from_standby && !agrees_to_copies(context, options).await? {
         return Ok(code::ERROR);
     }
-    each(context, "starting", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = if options.from_standby {
+    let ask = async |vm: VmRef<'_>| {
+        Ok(if options.from_standby {
             let request = StartVm { from_standby: true, rescue: options.rescue, stay: false };
             vm.client.call(endpoint::StartVm.at((vm.project, vm.name)).json(&request)).await?
         } else if options.rescue {
             vm.client.rescue_vm(vm.project, vm.name).await?
         } else {
             vm.client.call(endpoint::StartVm.at((vm.project, vm.name))).await?
-        };
-        started(context, vm, options.wait, options.timeout).await?;
-        Ok(Some(view.name))
-    })
-    .await
+        })
+    };
+    let wait = async |vm: VmRef<'_>, _: &VmView| started(context, vm, options.wait, options.timeout).await;
+    each_awaited(context, "starting", &options.vms.vms, ask, wait).await
 }
 
 /// Shows the age of each copy that is behind, and asks once. The node refuses what cannot start from a copy.
@@ -201,37 +212,49 @@ async fn agrees_to_copies(context: &Context, options: &StartOptions) -> Result<b
 
 /// `restart`.
 pub async fn restart(context: &Context, options: &RestartOptions) -> Result<u8, CliError> {
-    each(context, "restarting", &options.vms.vms, async |vm: VmRef<'_>| {
-        restart_one(context, vm, options.wait, options.timeout, options.time).await.map(Some)
-    })
-    .await
+    let ask = async |vm: VmRef<'_>| ask_to_restart(vm, options.time).await;
+    let wait = async |vm: VmRef<'_>, view: &VmView| {
+        restarted(context, vm, view, options.wait, options.timeout, options.time).await
+    };
+    each_awaited(context, "restarting", &options.vms.vms, ask, wait).await
 }
 
-/// Restarts a VM, and returns its name. Without `seconds`, it gets its own time to shut down.
-pub async fn restart_one(
+/// Asks a VM to restart. Without `seconds`, it gets its own time to shut down.
+pub async fn ask_to_restart(vm: VmRef<'_>, seconds: Option<u32>) -> Result<VmView, CliError> {
+    let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
+    Ok(vm.client.call(endpoint::RestartVm.at((vm.project, vm.name)).json(&request)).await?)
+}
+
+/// Waits for the effect of [`ask_to_restart`], which has returned `view`.
+pub async fn restarted(
     context: &Context,
     vm: VmRef<'_>,
+    view: &VmView,
     wait: StartWait,
     timeout: Option<Duration>,
     seconds: Option<u32>,
-) -> Result<String, CliError> {
-    let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
-    let view = vm.client.call(endpoint::RestartVm.at((vm.project, vm.name)).json(&request)).await?;
-    let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
+) -> Result<(), CliError> {
+    let grace = grace(view, seconds);
     if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
         vm.wait_for_shutdown(grace).await?;
     }
-    started(context, vm, wait, timeout.map(|time| time + grace)).await?;
-    Ok(view.name)
+    started(context, vm, wait, timeout.map(|time| time + grace)).await
 }
 
 /// `rm`.
 pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, CliError> {
-    each(context, "removing", &options.vms.vms, async |vm: VmRef<'_>| {
+    let ask = async |vm: VmRef<'_>| {
         let view = if options.keep_disk {
             vm.client.delete_vm_keeping_disk(vm.project, vm.name, KeepDisk::Stays).await?
         } else if options.volumes {
-            vm.client.call(endpoint::DeleteVm.at((vm.project, vm.name)).flag("force", options.force).flag("volumes", true)).await?
+            vm.client
+                .call(
+                    endpoint::DeleteVm
+                        .at((vm.project, vm.name))
+                        .flag("force", options.force)
+                        .flag("volumes", true),
+                )
+                .await?
         } else {
             vm.client.call(endpoint::DeleteVm.at((vm.project, vm.name)).flag("force", options.force)).await?
         };
@@ -250,14 +273,17 @@ pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, Cl
                 view.name
             ));
         }
+        Ok(view)
+    };
+    let wait = async |vm: VmRef<'_>, view: &VmView| {
         if !options.waiting.no_wait {
             // Use the id: another VM may already have the name.
             let id = view.id.to_string();
             VmRef { name: &id, ..vm }.wait_gone(options.waiting.timeout.unwrap_or(DONE_TIME)).await?;
         }
-        Ok(Some(view.name))
-    })
-    .await
+        Ok(())
+    };
+    each_awaited(context, "removing", &options.vms.vms, ask, wait).await
 }
 
 /// The error for a VM that ended before it reached the state that was waited for.

@@ -12,13 +12,14 @@ use blixard_api::vm::{Phase, ReasonCode, VmView};
 use blixard_api::watch::Change;
 use blixard_api::{ProjectStr, endpoint};
 use clap::Args;
+use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 
 use crate::error::CliError;
 use crate::options::filter::{Filters, VmKey, mentions, passes, vm_has};
 use crate::output::results::{inspect_each, list};
 use crate::output::{Format, Table, ports, standby};
-use crate::remote::context::Context;
+use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 use crate::units::{self, now_ms, show_age, show_bytes};
 
 const HEAD: [&str; 9] = ["NAME", "ID", "IMAGE", "PHASE", "NODE", "ADDRESS", "VCPUS", "MEMORY", "AGE"];
@@ -203,10 +204,9 @@ async fn read(context: &Context, options: &PsOptions) -> Result<(Vec<VmView>, u6
         return Ok((page.items, page.revision));
     }
     let projects = context.client.call(endpoint::ListQuotas.at([])).await?;
-    let mut views = vec![];
-    for of in projects.items {
-        views.extend(context.client.call(endpoint::ListVms.at([&of.project]).labelled(&labels)).await?.items);
-    }
+    let with_vms = futures::stream::iter(projects.items.iter().filter(|of| of.used.vms > 0));
+    let pages = with_vms.map(|of| context.client.call(endpoint::ListVms.at([&of.project]).labelled(&labels)));
+    let views = pages.buffered(REQUESTS_AT_ONCE).map_ok(|page| page.items).try_concat().await?;
     Ok((views, projects.revision))
 }
 

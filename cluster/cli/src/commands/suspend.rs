@@ -13,7 +13,7 @@ use crate::options::vm::VmArgs;
 use crate::options::wait::StartWait;
 use crate::remote::context::Context;
 use crate::remote::inactive::reach;
-use crate::remote::lifecycle::{each, started};
+use crate::remote::lifecycle::{each_awaited, started};
 use crate::remote::moves::move_vm;
 use crate::units;
 
@@ -42,40 +42,36 @@ pub struct ResumeOptions {
 
 /// `pause`.
 pub async fn pause(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
-    each(context, "pausing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::PauseVm.at((vm.project, vm.name))).await?;
-        if !options.no_wait {
-            reach(vm, Inactive::Paused, options.timeout.or(Some(DONE_TIME))).await?;
+    let ask = async |vm: VmRef<'_>| Ok(vm.client.call(endpoint::PauseVm.at((vm.project, vm.name))).await?);
+    let wait = async |vm: VmRef<'_>, _: &VmView| {
+        if options.no_wait {
+            Ok(())
+        } else {
+            reach(vm, Inactive::Paused, options.timeout.or(Some(DONE_TIME))).await
         }
-        Ok(Some(view.name))
-    })
-    .await
+    };
+    each_awaited(context, "pausing", &options.vms.vms, ask, wait).await
 }
 
 /// `suspend`.
 pub async fn suspend(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
-    each(context, "suspending", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::SuspendVm.at((vm.project, vm.name))).await?;
-        if !options.no_wait {
-            reach(vm, Inactive::Suspended, options.timeout).await?;
-        }
-        Ok(Some(view.name))
-    })
-    .await
+    let ask = async |vm: VmRef<'_>| Ok(vm.client.call(endpoint::SuspendVm.at((vm.project, vm.name))).await?);
+    let wait = async |vm: VmRef<'_>, _: &VmView| {
+        if options.no_wait { Ok(()) } else { reach(vm, Inactive::Suspended, options.timeout).await }
+    };
+    each_awaited(context, "suspending", &options.vms.vms, ask, wait).await
 }
 
 /// `unpause`.
 pub async fn unpause(context: &Context, options: &PauseOptions) -> Result<u8, CliError> {
-    each(context, "unpausing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.call(endpoint::UnpauseVm.at((vm.project, vm.name))).await?;
-        running(context, vm, view, options).await
-    })
-    .await
+    let ask = async |vm: VmRef<'_>| Ok(vm.client.call(endpoint::UnpauseVm.at((vm.project, vm.name))).await?);
+    let wait = async |vm: VmRef<'_>, _: &VmView| running(context, vm, options).await;
+    each_awaited(context, "unpausing", &options.vms.vms, ask, wait).await
 }
 
 /// `resume`.
 pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOptions) -> Result<u8, CliError> {
-    each(context, "resuming", &common.vms.vms, async |vm: VmRef<'_>| {
+    let ask = async |vm: VmRef<'_>| {
         let is_waiting = match on {
             Some(node) => move_first(context, vm, node).await?,
             None => false,
@@ -89,9 +85,10 @@ pub async fn resume(context: &Context, ResumeOptions { on, common }: &ResumeOpti
         if let Some(reason) = view.reason.as_ref().filter(|_| view.has_reason(ReasonCode::ResumesElsewhere)) {
             context.note(&format!("{reason}."));
         }
-        running(context, vm, view, common).await
-    })
-    .await
+        Ok(view)
+    };
+    let wait = async |vm: VmRef<'_>, _: &VmView| running(context, vm, common).await;
+    each_awaited(context, "resuming", &common.vms.vms, ask, wait).await
 }
 
 /// Moves a paused or suspended VM to a node, unless it is there. Returns whether it is such a VM.
@@ -111,13 +108,7 @@ async fn move_first(context: &Context, vm: VmRef<'_>, node: &str) -> Result<bool
     move_vm(context, vm.name, node).await.map(|_| true)
 }
 
-async fn running(
-    context: &Context,
-    vm: VmRef<'_>,
-    view: VmView,
-    options: &PauseOptions,
-) -> Result<Option<String>, CliError> {
+async fn running(context: &Context, vm: VmRef<'_>, options: &PauseOptions) -> Result<(), CliError> {
     let wait = if options.no_wait { StartWait::None } else { StartWait::Ready };
-    started(context, vm, wait, options.timeout).await?;
-    Ok(Some(view.name))
+    started(context, vm, wait, options.timeout).await
 }

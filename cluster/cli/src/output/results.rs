@@ -1,5 +1,7 @@
 //! Prints what commands of several nouns have in common: lists, details, and the names of what was changed.
 
+use blixard_workflow::wait::REQUESTS_AT_ONCE;
+use futures::StreamExt;
 use serde::Serialize;
 
 use super::{Output, gathered, sorted};
@@ -39,17 +41,25 @@ pub fn created(output: Output, view: &impl Serialize, name: &str) -> Result<u8, 
     Ok(0)
 }
 
-/// Runs `change` for one name after the other and prints the names that it returns. Returns the exit code of
+/// Runs `change` for several names at once, and prints the names that it returns. Returns the exit code of
 /// the first error.
 pub async fn change_each(
     output: Output,
     names: &[String],
     change: impl AsyncFn(String) -> Result<String, CliError>,
 ) -> Result<u8, CliError> {
-    let mut results = vec![];
-    for name in names {
-        results.push(change(name.clone()).await);
-    }
+    change_some(REQUESTS_AT_ONCE, output, names, change).await
+}
+
+/// Like [`change_each`], with at most so many changes at once. With 1, each may depend on those before it.
+pub async fn change_some(
+    at_once: usize,
+    output: Output,
+    names: &[String],
+    change: impl AsyncFn(String) -> Result<String, CliError>,
+) -> Result<u8, CliError> {
+    let results =
+        futures::stream::iter(names).map(|name| change(name.clone())).buffered(at_once).collect().await;
     let (changed, code) = report_errors(output, results);
     lines(output, &changed)?;
     Ok(code)
@@ -61,10 +71,8 @@ pub async fn inspect_each<T: Serialize>(
     names: &[String],
     get: impl AsyncFn(String) -> Result<T, CliError>,
 ) -> Result<u8, CliError> {
-    let mut results = vec![];
-    for name in names {
-        results.push(get(name.clone()).await);
-    }
+    let results =
+        futures::stream::iter(names).map(|name| get(name.clone())).buffered(REQUESTS_AT_ONCE).collect().await;
     let (views, code) = report_errors(output, results);
     output.value(&views)?;
     Ok(code)

@@ -2,14 +2,12 @@
 
 use blixard_api::vm::{ReasonCode, VmView};
 use blixard_api::{Client, ProjectName, VolumeId, client};
+pub use blixard_workflow::wait::REQUESTS_AT_ONCE;
 use blixard_workflow::wait::VmRef;
 
 use crate::error::CliError;
 use crate::output::{Output, printable};
 use crate::units::now_ms;
-
-/// Requests in flight at once.
-pub const REQUESTS_AT_ONCE: usize = 16;
 
 /// What every command needs.
 pub struct Context {

@@ -8,7 +8,7 @@ use blixard_workflow::wait::{Observer, VmRef, check_not_cancelled};
 use futures::StreamExt;
 
 use super::context::{Context, REQUESTS_AT_ONCE};
-use crate::error::CliError;
+use crate::error::{CliError, code};
 use crate::options::wait::StartWait;
 use crate::output::progress::Progress;
 use crate::output::results::{lines, report_errors};
@@ -60,13 +60,60 @@ pub async fn each<'a, W>(
 where
     W: Future<Output = Result<Option<String>, CliError>>,
 {
+    let vms = names.iter().map(|name| context.vm(name));
+    let all = futures::stream::iter(vms.map(work)).buffered(REQUESTS_AT_ONCE).collect();
+    report(context, what, names, all).await
+}
+
+/// Like [`each`], for a request whose effect takes time. It prints the names.
+pub async fn each_awaited(
+    context: &Context,
+    what: &str,
+    names: &[String],
+    ask: impl AsyncFn(VmRef<'_>) -> Result<VmView, CliError>,
+    wait: impl AsyncFn(VmRef<'_>, &VmView) -> Result<(), CliError>,
+) -> Result<u8, CliError> {
+    let results = async {
+        let (ask, wait) = (async |name: &String| ask(context.vm(name)).await, &wait);
+        let wait = async |name: &String, view: &VmView| wait(context.vm(name), view).await;
+        ask_then_wait(names, ask, wait).await.into_iter().map(|name| name.map(Some)).collect()
+    };
+    report(context, what, names, results).await
+}
+
+/// Sends the requests for all VMs without waiting for the effect of any, so that their guests shut down or
+/// start at the same time. Returns the name of each VM, or its error.
+pub async fn ask_then_wait<T>(
+    vms: &[T],
+    ask: impl AsyncFn(&T) -> Result<VmView, CliError>,
+    wait: impl AsyncFn(&T, &VmView) -> Result<(), CliError>,
+) -> Vec<Result<String, CliError>> {
+    let ((sender, answers), ask, wait) = (futures::channel::mpsc::unbounded(), &ask, &wait);
+    let asks = futures::stream::iter(vms).map(|vm| async move { Ok((vm, ask(vm).await)) });
+    let waits = answers.map(|(vm, answer): (&T, Result<VmView, CliError>)| async move {
+        let view = answer?;
+        match wait(vm, &view).await {
+            // It has ended while this command waited for others.
+            Err(error) if error.code() == code::NOT_FOUND && view.spec.auto_remove.is_some() => Ok(view.name),
+            other => other.map(|()| view.name),
+        }
+    });
+    let asked = asks.buffered(REQUESTS_AT_ONCE).forward(sender);
+    futures::join!(asked, waits.buffered(REQUESTS_AT_ONCE).collect()).1
+}
+
+async fn report(
+    context: &Context,
+    what: &str,
+    names: &[String],
+    results: impl Future<Output = Vec<Result<Option<String>, CliError>>>,
+) -> Result<u8, CliError> {
     let label = match names {
         [one] => format!("{what} {one}"),
         many => format!("{what} {} VMs", many.len()),
     };
     let progress = Progress::start(context.output, &label);
-    let vms = names.iter().map(|name| context.vm(name));
-    let results: Vec<_> = futures::stream::iter(vms.map(work)).buffered(REQUESTS_AT_ONCE).collect().await;
+    let results = results.await;
     drop(progress);
     let (printed, code) = report_errors(context.output, results);
     lines(context.output, &printed.into_iter().flatten().collect::<Vec<_>>())?;

@@ -8,11 +8,11 @@ use blixard_api::rollout::StepView;
 use blixard_api::update::UpdateOptions;
 use blixard_manifest::local::folder::Folder;
 use blixard_workflow::plan::compare::{Action, Plan};
-use futures::future::join_all;
+use futures::StreamExt;
 use serde_json::json;
 
 use crate::error::{CliError, code};
-use crate::remote::context::Context;
+use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 use crate::remote::folders::provide_then;
 
 /// The action of the steps that this file carries out.
@@ -49,10 +49,9 @@ impl Folders {
     pub async fn copy(&self, context: &Context, steps: &[StepView]) -> Result<(), CliError> {
         let vms =
             steps.iter().filter(|step| step.action == COPY).filter_map(|step| Some((step.vm?, &step.name)));
-        join_all(vms.map(|(id, name)| self.copy_into(context, id.to_string(), name)))
-            .await
-            .into_iter()
-            .collect()
+        let copies =
+            futures::stream::iter(vms).map(|(id, name)| self.copy_into(context, id.to_string(), name));
+        copies.buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
     }
 
     async fn copy_into(&self, context: &Context, id: String, name: &str) -> Result<(), CliError> {

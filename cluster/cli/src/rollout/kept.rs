@@ -53,9 +53,8 @@ pub fn note_disk(context: &Context, vm: &str, id: &str) {
 }
 
 /// Says where the data of an anonymous volume is, which a rollout has taken away.
-pub async fn note_anonymous(context: &Context, name: &str) {
+pub fn note_anonymous(context: &Context, name: &str, all: &[NamedVolume]) {
     let (project, prefix) = (&context.project, format!("{name}@replaced-"));
-    let all = volumes::named(context, &[]).await.unwrap_or_default();
     let newest = all.iter().filter(|it| it.name.starts_with(&prefix)).max_by_key(|it| it.created_at_ms);
     context.note(&match newest {
         Some(it) => format!("The volume {name} is the snapshot {} until you delete it.", it.name),

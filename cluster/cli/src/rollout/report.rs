@@ -43,6 +43,8 @@ const WORDS: [(&str, &str); 20] = [
 
 /// Prints steps that have ended.
 pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliError> {
+    let keeps = steps.iter().any(|step| step.action == "keep_volume");
+    let volumes = if keeps { volumes::named(context, &[]).await.unwrap_or_default() } else { vec![] };
     for StepView { action, name, result, .. } in steps {
         match (action.as_str(), result) {
             ("check_steps", Some(StepResult::Failed)) => {
@@ -52,7 +54,7 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
             ("remove_network", Some(StepResult::InUse)) => {
                 context.note(&format!("Kept, because other VMs use it: the network {name}"));
             }
-            ("keep_volume", Some(StepResult::Done)) => note_anonymous(context, name).await,
+            ("keep_volume", Some(StepResult::Done)) => note_anonymous(context, name, &volumes),
             ("keep_volume", Some(StepResult::InUse)) => {
                 context.note(&format!("Kept, also for the next VM of that name: the volume {name}"));
             }

@@ -18,7 +18,7 @@ use crate::local::signals::interrupted;
 use crate::local::upload::{self, check_name};
 use crate::options::copy::Destination;
 use crate::output::Table;
-use crate::output::results::{change_each, created, inspect_each, lines, list, short_digest};
+use crate::output::results::{change_some, created, inspect_each, lines, list, short_digest};
 use crate::output::terminal::confirm;
 use crate::remote::context::Context;
 use crate::remote::copies::{self, sites::Sites};
@@ -232,7 +232,7 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
         }
         ImageCommand::Prune(options) => prune(context, &options).await,
         ImageCommand::Rm { common, names } => {
-            change_each(context.output, &names, async |name: String| {
+            change_some(1, context.output, &names, async |name: String| {
                 let owner = if common { COMMON.to_owned() } else { owner_of(context, &name, true).await? };
                 context.client.delete_image(&owner, &name).await?;
                 Ok(name)

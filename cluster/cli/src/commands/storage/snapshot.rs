@@ -108,12 +108,13 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
             Ok(0)
         }
         Some(SnapshotCommand::Rm { snapshots }) => {
+            let with_memory = tokio::sync::OnceCell::new();
             change_each(context.output, &snapshots, async |name| {
                 let found = match context.client.call(endpoint::GetVolume.at((&context.project, &name))).await
                 {
                     Err(error) if error.status() == Some(404) => {
                         // One with memory is a VM.
-                        let all = MemorySnapshots::load(context).await?;
+                        let all = with_memory.get_or_try_init(|| MemorySnapshots::load(context)).await?;
                         let id = all.named(&name).ok_or(error)?.id.to_string();
                         context.client.call(endpoint::DeleteVm.at((&context.project, &id))).await?;
                         return Ok(name);

@@ -17,8 +17,8 @@ use crate::error::CliError;
 use crate::options::copy::{Destination, DiskOptions};
 use crate::options::moments::parse_past_moment;
 use crate::output::progress::Progress;
-use crate::output::results::{change_each, created, inspect_each};
-use crate::remote::context::{Context, new_id};
+use crate::output::results::{change_each, change_some, created, inspect_each};
+use crate::remote::context::{Context, REQUESTS_AT_ONCE, new_id};
 use crate::remote::copies::{self, sites::Sites};
 use crate::remote::volumes::{named, note_other_image, until_there};
 use crate::units::{parse_label, parse_mib, parse_standby};
@@ -196,7 +196,9 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         }
         VolumeCommand::Rm { kept, .. } if kept.kept => kept::remove(context, &kept).await,
         VolumeCommand::Rm { snapshots, volumes, .. } => {
-            change_each(context.output, &volumes, async |name| {
+            // A volume cannot go before its snapshots.
+            let at_once = if volumes.iter().any(|name| name.contains('@')) { 1 } else { REQUESTS_AT_ONCE };
+            change_some(at_once, context.output, &volumes, async |name| {
                 match client
                     .call(endpoint::DeleteVolume.at((project, &name)).flag("snapshots", snapshots).unread())
                     .await

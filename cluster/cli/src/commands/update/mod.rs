@@ -24,7 +24,7 @@ use crate::options::wait::StartWait;
 use crate::output::results::created;
 use crate::remote::context::Context;
 use crate::remote::folders::deliver_to_any;
-use crate::remote::lifecycle::{LONG_GRACE, each, started};
+use crate::remote::lifecycle::{LONG_GRACE, each, each_awaited, started};
 use crate::remote::local_mounts::{self, Receiver};
 use crate::remote::pull::{self, lacks_only_the_image};
 use crate::remote::shares::agent_socket;
@@ -54,19 +54,19 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
     };
     let image = image.as_deref();
     let folders = options.settings.mounts.folders()?;
-    each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let (local, copied) = attach(context, options, &folders, vm).await?;
-        if options.dry_run {
-            let patch = patch(
-                options,
-                image,
-                &local,
-                &vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?,
-            )?;
+    if options.dry_run {
+        let explain = async |vm: VmRef<'_>| {
+            let (local, _) = attach(context, options, &folders, vm).await?;
+            let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
+            let patch = patch(options, image, &local, &view)?;
             let plan =
                 vm.client.call(endpoint::UpdateVm.at((vm.project, vm.name)).dry_run().json(&patch)).await?;
-            return Ok(Some(format!("{}: {}", vm.name, show(&plan))));
-        }
+            Ok(Some(format!("{}: {}", vm.name, show(&plan))))
+        };
+        return each(context, "changing", &options.vms.vms, explain).await;
+    }
+    let ask = async |vm: VmRef<'_>| {
+        let (local, copied) = attach(context, options, &folders, vm).await?;
         if !copied.is_empty() {
             // The files come first, so that the next start needs no client. The image may not be pulled yet.
             let view = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?;
@@ -107,16 +107,19 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
                 view.name
             ));
         }
+        Ok(view)
+    };
+    let wait = async |vm: VmRef<'_>, view: &VmView| {
         if options.now && view.desired == Desired::Running && view.inactive.is_none() {
-            let grace = Duration::from_millis(grace_ms(options, &view));
+            let grace = Duration::from_millis(grace_ms(options, view));
             if grace > LONG_GRACE {
                 vm.wait_for_shutdown(grace).await?;
             }
             started(context, vm, StartWait::Ready, None).await?;
         }
-        Ok(Some(view.name))
-    })
-    .await
+        Ok(())
+    };
+    each_awaited(context, "changing", &options.vms.vms, ask, wait).await
 }
 
 /// The mounts for the folders of this computer, and the folders whose files have to be sent.

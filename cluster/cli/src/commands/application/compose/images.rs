@@ -13,7 +13,7 @@ use crate::commands::application::build as builder;
 use crate::commands::application::build_in_vm::Flags;
 use crate::error::{CliError, code};
 use crate::output::hide_progress;
-use crate::output::results::change_each;
+use crate::output::results::change_some;
 use crate::remote::context::Context;
 use crate::remote::pull::{download, missing};
 use crate::units::{milliseconds, now_ms, parse_duration};
@@ -133,7 +133,8 @@ pub async fn provide(
     for service in &mut project.wanted.services {
         service.builds &= !options.no_build;
     }
-    let (mut builds, mut pulled) = (vec![], BTreeSet::new());
+    // Services with the same image and policy need one answer.
+    let (mut builds, mut pulled, mut found) = (vec![], BTreeSet::new(), vec![]);
     for service in &project.wanted.services {
         let (image, mut policy) =
             (&service.spec.image, options.pull.unwrap_or(policy(project, &service.name)?));
@@ -146,6 +147,9 @@ pub async fn provide(
             && *image == usual_image(&project.wanted.name, &service.name)
         {
             policy = Policy::Never;
+        }
+        if found.contains(&(image, policy, service.builds)) {
+            continue;
         }
         let stored = async || unless(404, context.client.image(&context.project, image, false).await);
         match policy {
@@ -172,6 +176,7 @@ pub async fn provide(
                     Err(error) if service.builds => {
                         context.note(&format!("{image} is built, because it cannot be pulled: {error}"));
                         builds.push(service);
+                        continue;
                     }
                     other => {
                         other?;
@@ -181,6 +186,7 @@ pub async fn provide(
             },
             _ => {}
         }
+        found.push((image, policy, service.builds));
     }
     let flags = Flags { quiet: options.quiet_build, ..Flags::default() };
     builder::build(context, &project.wanted, &builds, &flags).await.map(drop)
@@ -200,7 +206,7 @@ pub async fn pull(context: &Context, mut project: Project, options: &PullOptions
             images.insert(service.spec.image.clone());
         }
     }
-    let code = change_each(context.output, &Vec::from_iter(images), async |image| {
+    let code = change_some(1, context.output, &Vec::from_iter(images), async |image| {
         Ok(download(context, request(&image, options.policy == "always")).await?.name)
     })
     .await?;

@@ -1,6 +1,6 @@
 //! `compose start`, `stop`, `restart`, `pause`, `unpause` and `kill`, in the order of the dependencies.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::application_spec::{ApplicationSpec, FILES, FILES_AWAITED};
@@ -10,21 +10,21 @@ use blixard_api::rollout::progress::Order;
 use blixard_api::rollout::{Goal, RolloutOptions, StepResult};
 use blixard_api::vm::{Phase, VmView};
 use blixard_manifest::wanted::Wanted;
+use blixard_workflow::plan::stages::by_dependencies;
 use blixard_workflow::run::Runner;
 use blixard_workflow::wait::DONE_TIME;
 use clap::Args;
-use futures::StreamExt;
 
 use super::project::{PRUNE, Project, ServiceArgs, no_vms, service_of};
 use crate::commands::application::apply::{deploy, with_timeout};
-use crate::commands::lifecycle::{restart_one, stop_one};
+use crate::commands::lifecycle::{ask_to_restart, ask_to_stop, restarted, stopped};
 use crate::error::{CliError, code};
 use crate::options::wait::{StartWait, WaitOptions};
 use crate::output::progress::Progress;
 use crate::output::results::{lines, report_errors};
-use crate::remote::context::{Context, REQUESTS_AT_ONCE};
+use crate::remote::context::Context;
 use crate::remote::inactive::reach;
-use crate::remote::lifecycle::started;
+use crate::remote::lifecycle::{ask_then_wait, started};
 use crate::rollout::report;
 use crate::units;
 
@@ -128,11 +128,12 @@ pub async fn start(context: &Context, mut project: Project, options: &StartOptio
         return options.health.after(context, wanted.spec(), None, started).await;
     }
     let order = order(&project.as_created());
-    let all = in_groups(context, "starting", groups(&project.wanted, &project.vms_of(&[])), async |vm| {
+    let ask = async |vm: &VmView| {
         await_dependencies(context, &order, service_of(vm), |_| true).await?;
-        context.client.call(endpoint::StartVm.at((&context.project, &vm.name))).await?;
-        started(context, context.vm(&vm.name), StartWait::Ready, None).await
-    });
+        Ok(context.client.call(endpoint::StartVm.at((&context.project, &vm.name))).await?)
+    };
+    let wait = async |vm: &VmView| started(context, context.vm(&vm.name), StartWait::Ready, None).await;
+    let all = in_groups(context, "starting", groups(&project.wanted, &project.vms_of(&[])), ask, wait);
     options.health.after(context, order.application.clone(), None, all).await
 }
 
@@ -149,11 +150,10 @@ pub async fn stop_in_order(
     seconds: Option<u32>,
 ) -> Result<u8, CliError> {
     let (application, waiting) = (wanted.spec(), WaitOptions { wait: true, no_wait: false, timeout: None });
-    in_groups(context, "stopping", groups(wanted, vms).into_iter().rev().collect(), async |vm| {
-        let seconds = seconds.or_else(|| application.stop_grace_seconds(vm));
-        stop_one(context, context.vm(&vm.name), &waiting, seconds).await.map(drop)
-    })
-    .await
+    let seconds = |vm: &VmView| seconds.or_else(|| application.stop_grace_seconds(vm));
+    let ask = async |vm: &VmView| ask_to_stop(context.vm(&vm.name), seconds(vm)).await;
+    let wait = async |vm: &VmView| stopped(context, context.vm(&vm.name), vm, &waiting, seconds(vm)).await;
+    in_groups(context, "stopping", groups(wanted, vms).into_iter().rev().collect(), ask, wait).await
 }
 
 /// `compose restart`.
@@ -164,36 +164,39 @@ pub async fn restart(context: &Context, project: &Project, options: &RestartOpti
     let services = project.with_dependents(&options.stop.named.services, follows);
     let is_restarted = |name: &str| services.is_empty() || services.iter().any(|it| it == name);
     let order = order(&project.as_created());
-    in_groups(context, "restarting", groups(&project.wanted, &project.vms_of(&services)), async |vm| {
+    let seconds = |vm: &VmView| options.stop.timeout.or_else(|| order.application.stop_grace_seconds(vm));
+    let ask = async |vm: &VmView| {
         let service = service_of(vm);
         await_dependencies(context, &order, service, |first| follows(service, first) && is_restarted(first))
             .await?;
-        let seconds = options.stop.timeout.or_else(|| order.application.stop_grace_seconds(vm));
-        restart_one(context, context.vm(&vm.name), StartWait::Ready, None, seconds).await.map(drop)
-    })
-    .await
+        ask_to_restart(context.vm(&vm.name), seconds(vm)).await
+    };
+    let wait = async |vm: &VmView| {
+        restarted(context, context.vm(&vm.name), vm, StartWait::Ready, None, seconds(vm)).await
+    };
+    in_groups(context, "restarting", groups(&project.wanted, &project.vms_of(&services)), ask, wait).await
 }
 
 /// `compose pause`.
 pub async fn pause(context: &Context, project: &Project, named: &ServiceArgs) -> Result<u8, CliError> {
     let mut vms = project.vms_of(&named.services);
     vms.retain(|vm| matches!(vm.phase, Phase::Running | Phase::Paused));
-    in_groups(context, "pausing", groups(&project.wanted, &vms).into_iter().rev().collect(), async |vm| {
-        context.client.call(endpoint::PauseVm.at((&context.project, &vm.name))).await?;
-        reach(context.vm(&vm.name), Inactive::Paused, Some(DONE_TIME)).await
-    })
-    .await
+    let ask = async |vm: &VmView| {
+        Ok(context.client.call(endpoint::PauseVm.at((&context.project, &vm.name))).await?)
+    };
+    let wait = async |vm: &VmView| reach(context.vm(&vm.name), Inactive::Paused, Some(DONE_TIME)).await;
+    in_groups(context, "pausing", groups(&project.wanted, &vms).into_iter().rev().collect(), ask, wait).await
 }
 
 /// `compose unpause`.
 pub async fn unpause(context: &Context, project: &Project, named: &ServiceArgs) -> Result<u8, CliError> {
     let mut vms = project.vms_of(&named.services);
     vms.retain(|vm| vm.inactive.is_some() || vm.phase == Phase::Running);
-    in_groups(context, "unpausing", groups(&project.wanted, &vms), async |vm| {
-        context.client.call(endpoint::UnpauseVm.at((&context.project, &vm.name))).await?;
-        started(context, context.vm(&vm.name), StartWait::Ready, None).await
-    })
-    .await
+    let ask = async |vm: &VmView| {
+        Ok(context.client.call(endpoint::UnpauseVm.at((&context.project, &vm.name))).await?)
+    };
+    let wait = async |vm: &VmView| started(context, context.vm(&vm.name), StartWait::Ready, None).await;
+    in_groups(context, "unpausing", groups(&project.wanted, &vms), ask, wait).await
 }
 
 /// `compose kill`.
@@ -230,35 +233,34 @@ pub async fn await_dependencies(
 
 /// Groups VMs so that each depends only on those of earlier groups.
 fn groups<'a>(wanted: &Wanted, vms: &[&'a VmView]) -> Vec<Vec<&'a VmView>> {
-    let mut depths = HashMap::<&str, usize>::new();
-    for service in &wanted.services {
-        let deepest = service.after.iter().filter_map(|after| depths.get(after.service.as_str())).max();
-        let depth = deepest.map_or(0, |depth| depth + 1);
-        depths.insert(&service.name, depth);
-    }
+    let application = wanted.spec();
+    let stages = by_dependencies(&application);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for vm in vms {
-        groups.entry(depths.get(service_of(vm)).copied()).or_default().push(*vm);
+        groups.entry(stages.get(service_of(vm)).copied()).or_default().push(*vm);
     }
     groups.into_values().collect()
 }
 
-/// Works on one group after the other, and prints the names. Returns the exit code of the first error.
+/// Works on one group after the other, and prints the names. `wait` gets the answer to `ask`. Returns the
+/// exit code of the first error.
 async fn in_groups(
     context: &Context,
     what: &str,
     groups: Vec<Vec<&VmView>>,
-    work: impl AsyncFn(&VmView) -> Result<(), CliError>,
+    ask: impl AsyncFn(&VmView) -> Result<VmView, CliError>,
+    wait: impl AsyncFn(&VmView) -> Result<(), CliError>,
 ) -> Result<u8, CliError> {
     if groups.is_empty() {
         context.note("These services have no VMs.");
     }
-    let (mut results, work) = (vec![], &work);
+    let mut results = vec![];
     for group in groups {
         let names: Vec<&str> = group.iter().map(|vm| vm.name.as_str()).collect();
         let _shown = Progress::start(context.output, &format!("{what} {}", names.join(", ")));
-        let all = group.into_iter().map(|vm| async move { work(vm).await.map(|()| vm.name.clone()) });
-        results.extend(futures::stream::iter(all).buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await);
+        let (ask, wait) =
+            (async |vm: &&VmView| ask(vm).await, async |_: &&VmView, vm: &VmView| wait(vm).await);
+        results.extend(ask_then_wait(&group, ask, wait).await);
     }
     let (names, code) = report_errors(context.output, results);
     lines(context.output, &names)?;
