@@ -9,11 +9,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::lead;
-use super::selection::Selection;
 use crate::hooks::Hooks;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::raft::Consensus;
+use crate::state::vm::attention::Attention;
 use crate::state::vm::auto_remove::Ending;
 use crate::state::{Command, NodeId, State, VmChange, VmRecord};
 
@@ -32,7 +32,6 @@ const STEP_MS_MAX: u64 = 1000;
 struct Delays {
     left_ms: BTreeMap<VmId, (Ending, u64)>,
     round_ms: u64,
-    removable: Selection,
 }
 
 impl Delays {
@@ -42,7 +41,7 @@ impl Delays {
         self.round_ms = now_ms;
         let before = std::mem::take(&mut self.left_ms);
         let mut due = Vec::new();
-        for vm in self.removable.of(state, |vm| vm.ending().is_some()) {
+        for vm in state.vms_needing(Attention::Removal) {
             let (Some(ending), Some(wanted)) = (vm.ending(), vm.spec.auto_remove) else { continue };
             let known = before.get(&vm.id).filter(|(known, _)| *known == ending);
             let left_ms = known.map_or(wanted.delay_ms, |(_, left_ms)| left_ms.saturating_sub(step_ms));

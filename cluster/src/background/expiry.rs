@@ -10,11 +10,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::propose;
-use super::selection::Selection;
 use crate::hooks::Hooks;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::raft::Consensus;
+use crate::state::vm::attention::Attention;
 use crate::state::vm::expiry::Deadline;
 use crate::state::{Command, State, VmChange, VmRecord};
 
@@ -38,19 +38,14 @@ struct Rounds {
     /// The earliest end of each deadline by this node's clock. The deadline itself has the time of the node
     /// that took the request, whose clock may be behind.
     earliest: BTreeMap<VmId, (Deadline, u64)>,
-    with_deadline: Selection,
 }
 
 impl Rounds {
-    fn with_deadline<'a>(&mut self, state: &'a State) -> Vec<&'a Arc<VmRecord>> {
-        self.with_deadline.of(state, |vm| vm.deadline.is_some())
-    }
-
     /// Notes a round at this moment, and returns the VMs that have expired.
     fn due(&mut self, state: &State, now_ms: u64) -> Vec<Arc<VmRecord>> {
         let follows_gap = now_ms.abs_diff(std::mem::replace(&mut self.last_ms, now_ms)) > GAP_MS_MAX;
         let (known, mut due) = (std::mem::take(&mut self.earliest), Vec::new());
-        for vm in self.with_deadline(state) {
+        for vm in state.vms_needing(Attention::Deadline) {
             let (Some(expiry), Some(deadline)) = (vm.spec.expiry, vm.deadline) else { continue };
             let earliest_ms = match known.get(&vm.id) {
                 _ if follows_gap => now_ms.saturating_add(expiry.ttl_ms.min(GRACE_MS)),
@@ -86,7 +81,7 @@ async fn work(consensus: &Consensus, hooks: &Arc<Hooks>) {
             continue;
         }
         // Without a majority no client can renew, but a proposal would take effect when the voters are back.
-        let has_deadlines = !rounds.with_deadline(&consensus.replica().state()).is_empty();
+        let has_deadlines = consensus.replica().state().vms_needing(Attention::Deadline).next().is_some();
         if has_deadlines && consensus.linearize().await.is_err() {
             continue;
         }

@@ -79,7 +79,6 @@ pub(crate) mod rollouts;
 pub(crate) mod schedules;
 pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
-mod selection;
 pub(crate) mod standby_nodes;
 pub(crate) mod standbys;
 mod starts;

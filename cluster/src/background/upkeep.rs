@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::drains::drains;
 use super::lead;
-use super::selection::Selection;
 use crate::drain::linked;
 use crate::raft::Consensus;
 use crate::scheduler::{Data, Request, View, find, refuses};
+use crate::state::vm::attention::Attention;
 use crate::state::vm::disk::Cause;
 use crate::state::{Command, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
 
@@ -41,12 +41,6 @@ pub struct Memory {
     starting: Ages<VmId>,
     /// The Unix time of the round, for the ids of new moves.
     unix_ms: u64,
-    /// The VMs that wait for a place.
-    waiting: Selection,
-    /// The VMs that are restarted when their pause is over.
-    restartable: Selection,
-    /// The VMs that are to continue on another node.
-    resuming: Selection,
 }
 
 /// Since when each of some things has been seen in every round.
@@ -91,13 +85,12 @@ impl Round {
         memory.failed.see(state.moves().filter(|it| it.failure.is_some()).map(|record| record.id), now_ms);
         let mut others = drains(state, memory, now_ms);
         others.extend(restarts(state, memory, now_ms));
-        for vm in memory.resuming.of(state, |vm| vm.resumes_on().is_some()) {
+        for vm in state.vms_needing(Attention::Resumption) {
             others.extend(state.resumption_step(vm, move_id(state, vm.id, memory.unix_ms), memory.unix_ms));
         }
         let victims = victims::Victims::of(state, memory);
         others.extend(victims.too_slow(state));
-        let waiting = memory.waiting.of(state, |vm| state.may_be_placed(vm));
-        Self { waiting: Waiting::of(state, &waiting, victims), others }
+        Self { waiting: Waiting::of(state, &state.vms_to_place(), victims), others }
     }
 
     /// Returns the commands of this round. `newest` returns the present state, for a moment.
@@ -263,8 +256,7 @@ fn can_preempt(state: &State, victims: &[VmId]) -> bool {
 fn restarts(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut ended = BTreeMap::new();
-    let due = |vm: &VmRecord| (vm.restarts_by_itself() && vm.unlisted_since == 0) || vm.restarts_for_health();
-    for vm in memory.restartable.of(state, |vm| due(vm) && state.moving(vm.id).is_none()) {
+    for vm in state.vms_needing(Attention::Restart).filter(|vm| state.moving(vm.id).is_none()) {
         let seen = memory.ended.get(&vm.id).filter(|(start, _)| *start == vm.start);
         let (_, seen_ms) = seen.copied().unwrap_or((vm.start, now_ms));
         ended.insert(vm.id, (vm.start, seen_ms));

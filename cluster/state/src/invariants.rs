@@ -13,7 +13,7 @@ use crate::network::address::HostRange;
 use crate::network::apply::overlap;
 use crate::scheduler::Size;
 use crate::service::index::members_are_selected;
-use crate::vm::store::{addresses_are_unique, names_are_unique};
+use crate::vm::store::{addresses_are_unique, attention_is_indexed, names_are_unique};
 use crate::volume::apply::disk_usage;
 use crate::volume::kept;
 use crate::{ANSWERS_MAX, State, VMS_MAX, moves, project, scheduling, storage};
@@ -30,6 +30,7 @@ pub struct Invariant {
 pub const INVARIANTS: &[Invariant] = &[
     Invariant { name: "no two VMs of a project share a name", holds: names_are_unique },
     Invariant { name: "no two VMs share an address", holds: addresses_are_unique },
+    Invariant { name: "the leader finds each VM that needs its attention", holds: attention_is_indexed },
     Invariant { name: "every address is in its network and none is special", holds: addresses_are_in_range },
     Invariant { name: "no two networks share an address", holds: networks_are_apart },
     Invariant { name: "no two VMs share a port of a host", holds: ports_are_unique },

@@ -1,6 +1,7 @@
 //! VMs: their records.
 
 pub(crate) mod apply;
+pub mod attention;
 pub mod auto_remove;
 pub mod disk;
 mod exchange;

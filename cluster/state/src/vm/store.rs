@@ -6,6 +6,7 @@ use std::sync::Arc;
 use blixard_api::project::Usage;
 use blixard_api::{ProjectName, ProjectStr, VmId};
 
+use super::attention::{Attended, Attention};
 use super::plan_size::vm_plan_bytes;
 use crate::moves::Arrival;
 use crate::table::{Table, private_index, private_table};
@@ -32,6 +33,7 @@ pub(crate) struct Vms {
     node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
     /// How many each project has on each node.
     node_projects: BTreeMap<NodeId, BTreeMap<ProjectName, usize>>,
+    attended: Attended,
 }
 
 private_table!(Vms, VmRecord);
@@ -75,6 +77,11 @@ impl State {
     /// VMs of a node in order of id.
     pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VmRecord>> {
         self.vms.node_vms.get(&node).into_iter().flatten().filter_map(|id| self.vms.get(id))
+    }
+
+    /// The VMs that need this attention, in order of id.
+    pub fn vms_needing(&self, attention: Attention) -> impl Iterator<Item = &Arc<VmRecord>> {
+        self.vms.attended.with(attention).filter_map(|id| self.vms.get(&id))
     }
 
     /// How many VMs a node has.
@@ -154,6 +161,7 @@ impl State {
         scheduling::put(&mut self.view, &vm);
         self.note_standby_vm(&vm);
         self.note_root_image(&vm);
+        self.vms.attended.note(&vm);
         self.vms.table.put(vm)
     }
 
@@ -228,6 +236,7 @@ impl State {
         self.count_usage(&vm.project, &vm.largest(), Usage::plus);
         self.vms.nics.insert((nic_part(vm.id), vm.id));
         self.vms.forks.extend(vm.fork.map(|fork| (fork.of, vm.id)));
+        self.vms.attended.note(vm);
         self.volumes.add_user(vm);
         self.ports.add(vm);
         self.plan_bytes.add(vm.node, vm_plan_bytes(vm));
@@ -242,6 +251,7 @@ impl State {
         if let Some(fork) = vm.fork {
             self.vms.forks.remove(&(fork.of, vm.id));
         }
+        self.vms.attended.forget(vm.id);
         self.volumes.remove_user(vm);
         self.ports.remove(vm);
         if let Some(vms) = self.vms.node_vms.get_mut(&vm.node) {
@@ -291,6 +301,14 @@ pub(crate) fn names_are_unique(state: &State) -> bool {
     names.len() == state.vms.len()
         && state.vms.values().all(|vm| state.vm_named(&vm.project, &vm.name).is_some_and(|v| v.id == vm.id))
         && state.vms.names.values().map(BTreeMap::len).sum::<usize>() == state.vms.len()
+}
+
+/// An invariant of the state.
+pub(crate) fn attention_is_indexed(state: &State) -> bool {
+    let mut derived = Attended::default();
+    state.vms().for_each(|vm| derived.note(vm));
+    derived == state.vms.attended
+        && state.vms().filter(|vm| state.may_be_placed(vm)).count() == state.vms_to_place().len()
 }
 
 /// An invariant of the state.
