@@ -23,6 +23,7 @@
 //! * `heartbeat`: heartbeats between members, outside of the log
 //! * [`liveness`]: which nodes are alive according to them, and leases
 //! * `propose`: commands and linearizable reads, here or through the leader
+//! * `batches`: gathers the leader's proposals while earlier ones are under way
 //! * [`membership`]: who is a member, which members vote, and which one leads
 //! * `observed`: metrics and spans of proposals and calls
 //! * `outdated`, `catching_up`: keep a member with an old backup from leading
@@ -38,6 +39,7 @@ pub mod archive;
 pub mod audit;
 #[cfg(any(test, feature = "testing"))]
 pub mod bad_disk;
+mod batches;
 mod catching_up;
 mod change_delta;
 mod change_file;
@@ -91,6 +93,7 @@ use blixard_util::locks::ignore_poison;
 use openraft::{Raft, ServerState};
 
 use self::archive::Archive;
+use self::batches::Batches;
 use self::catching_up::CatchingUp;
 use self::clock::Clock;
 use self::db::Closed;
@@ -147,6 +150,7 @@ pub struct RaftNumbers {
 #[derive(Clone)]
 pub struct Consensus {
     raft: Raft<Types, StateStore>,
+    batches: Batches,
     replica: Arc<Replica>,
     peers: Peers,
     proposals: Arc<AtomicU64>,

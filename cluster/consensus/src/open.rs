@@ -9,6 +9,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, Raft
 use openraft::{BasicNode, Raft};
 
 use crate::archive::Archive;
+use crate::batches::Batches;
 use crate::catching_up::{CatchingUp, Target};
 use crate::clock::Clock;
 use crate::db::Closed;
@@ -147,6 +148,7 @@ impl Consensus {
         let config = config.map_err(|e| failed("use its settings")(e.to_string()))?;
         let raft = Raft::new(node, Arc::new(config), peers.clone(), log, state).await;
         let raft = raft.map_err(|e| failed("start")(e.to_string()))?;
+        peers.follow_roles(raft.server_metrics());
         let known = raft.is_initialized().await.map_err(|e| failed("read its state")(e.to_string()))?;
         if founder && !known {
             let members = BTreeMap::from([(node, BasicNode::default())]);
@@ -171,6 +173,7 @@ impl Consensus {
         let later = watch::Sender::new(0);
         let (proposals, changing) = Default::default();
         Ok(Self {
+            batches: Batches::start(raft.clone()),
             raft,
             replica,
             peers,

@@ -218,17 +218,15 @@ impl Consensus {
         self.check_level(&proposal.command)?;
         let stopped = |reason: String| ProposeError::Stopped(reason);
         let command = Command::new(proposal).map_err(|error| stopped(error.to_string()))?;
-        let written = tokio::time::timeout(self.waits.answer_time(), self.raft.client_write(command)).await;
+        let written = tokio::time::timeout(self.waits.answer_time(), self.batches.write(command)).await;
         let written = written.map_err(|_| ProposeError::Unknown("too few voters answered".into()))?;
-        match written {
-            Ok(response) => match response.data {
+        match written.map_err(|fatal| stopped(fatal.to_string()))? {
+            Ok(response) => match response.response {
                 Applied::Command(outcome) => Ok((response.log_id.index, *outcome)),
                 Applied::Nothing => Err(stopped("the command was applied without a result".into())),
             },
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(self.not_leader(forward.leader_id))
-            }
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Discarded),
+            Err(ClientWriteError::ForwardToLeader(forward)) => Err(self.not_leader(forward.leader_id)),
+            Err(ClientWriteError::LogEntryDiscarded(_)) => Err(ProposeError::Discarded),
             Err(error) => Err(stopped(error.to_string())),
         }
     }

@@ -40,9 +40,10 @@ pub static PROGRAM: Program = Program {
     prefix: "BLIXARD_NODE_",
     log_variable: "BLIXARD_LOG",
     // openraft warns many times a second about a member that does not respond. We log such a member
-    // ourselves, once when it is suspected, when it is down and when it is back.
+    // ourselves, once when it misses an election, is suspected, is down, and is back.
     quiet: "openraft=warn,openraft::raft::responder=error,openraft::core::heartbeat=error,\
-        openraft::replication=error,openraft::engine::handler::replication_handler=error",
+        openraft::core::raft_core=error,openraft::replication=error,\
+        openraft::engine::handler::replication_handler=error",
     live: &[
         "resolvers",
         "limits",

@@ -158,6 +158,28 @@ fn a_frozen_leader_follows_the_new_one_and_catches_up() {
 }
 
 #[test]
+fn a_node_that_is_cut_off_logs_each_missing_voter_once() {
+    const MISSING: &str = "cannot be asked for its vote";
+    let mut nodes = three();
+    let leader = leader_of(&nodes);
+    let (left, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let failures = |node: &Node| -> u64 {
+        let (metrics, name) = (node.get("/metrics").text(), "blixard_peer_call_failures_total");
+        let count = metrics.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(r#"{call="pre_vote"} "#));
+        count.map_or(0, |count| count.parse().unwrap())
+    };
+    let (failed, logged) = (failures(&nodes[left]), nodes[left].logged(MISSING).len());
+    nodes[other].kill();
+    nodes[leader].kill();
+    nodes[left].until("it has asked both three times", || failures(&nodes[left]) >= failed + 6);
+    let back = nodes[left].logged("answers again").len();
+    nodes[other].start();
+    nodes[left].until("a voter is back", || nodes[left].logged("answers again").len() > back);
+    assert!((1..=2).contains(&(nodes[left].logged(MISSING).len() - logged)));
+    assert_eq!(nodes[left].logged("while requesting"), [""; 0]);
+}
+
+#[test]
 fn a_write_that_a_new_leader_discards_is_retried_and_applied_once() {
     let nodes = three();
     let leader = leader_of(&nodes);

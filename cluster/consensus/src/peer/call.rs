@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -199,11 +199,14 @@ pub struct Caller {
     known: Mutex<Option<String>>,
     dial: Mutex<Option<Dial>>,
     next: AtomicU64,
+    /// Whether the log says that the member cannot be asked for its vote.
+    is_missed: AtomicBool,
 }
 
 impl Caller {
     pub(super) fn new(dialer: Dialer, node: NodeId) -> Self {
-        Self { dialer, node, known: Mutex::default(), dial: Mutex::default(), next: AtomicU64::new(1) }
+        let (known, dial, is_missed) = Default::default();
+        Self { dialer, node, known, dial, next: AtomicU64::new(1), is_missed }
     }
 
     /// Notes the member's address in the Raft membership for the next connection. A removed voter has no
@@ -230,7 +233,9 @@ impl Caller {
             let (answer, answered) = oneshot::channel();
             {
                 let mut answers = ignore_poison(line.answers.lock());
-                answers.retain(|_, waiting| !waiting.is_closed());
+                if answers.len() >= CALLS_MAX {
+                    answers.retain(|_, waiting| !waiting.is_closed());
+                }
                 if answers.len() >= CALLS_MAX {
                     return Err(io::Error::new(io::ErrorKind::WouldBlock, "too many questions in flight"));
                 }
@@ -252,8 +257,23 @@ impl Caller {
         if let (Err(_), Some((line, since))) = (&answer, asked) {
             self.leave_if_silent(&line, since);
         }
-        let answer = answer.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        Ok(serde_json::from_slice(&answer)?)
+        let answer = answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        self.log_change(question, answer.as_ref().err());
+        Ok(serde_json::from_slice(&answer?)?)
+    }
+
+    /// A member without a leader asks for votes several times a second, so only changes are logged.
+    fn log_change(&self, question: &Question, error: Option<&io::Error>) {
+        let (node, is_vote) = (self.node.0, matches!(question, Question::Vote(_) | Question::PreVote(_)));
+        match error {
+            Some(error) if is_vote && !self.is_missed.swap(true, Ordering::Relaxed) => {
+                tracing::warn!(node, "no leader is heard, and a voter cannot be asked for its vote: {error}");
+            }
+            None if self.is_missed.swap(false, Ordering::Relaxed) => {
+                tracing::info!(node, "a voter that could not be asked for its vote answers again");
+            }
+            _ => {}
+        }
     }
 
     /// Drops a connection on which a question from `since` was not answered, if nothing else arrived.

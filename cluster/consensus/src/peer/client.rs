@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use super::Peers;
 use super::call::Question;
 use super::lane::{Lane, RETRY};
+use super::pace::{self, Pace};
 use super::snapshot::{self, Begin, Installed};
 use crate::snapshot_data::SnapshotData;
 use crate::state::NodeId;
@@ -37,6 +38,8 @@ pub struct Peer {
     known: String,
     lane: Lane,
     confirmed: Confirmed,
+    /// Only the network for heartbeats has one. Each of its sessions is one request.
+    sessions: Option<Pace>,
 }
 
 /// What a member has confirmed to this leader.
@@ -72,12 +75,13 @@ impl RaftNetworkFactory<Types> for Peers {
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
         let lane = Lane::new(self.dialer.clone(), target, node.addr.clone());
         let confirmed = Confirmed::default();
-        Peer { peers: self.clone(), node: target, known: node.addr.clone(), lane, confirmed }
+        Peer { peers: self.clone(), node: target, known: node.addr.clone(), lane, confirmed, sessions: None }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
         let peer = self.new_client(target, node).await;
-        Peer { confirmed: Confirmed { heartbeats: true, last: None }, ..peer }
+        let sessions = Some(Pace::new(self.roles.clone(), target, pace::HEARTBEATS));
+        Peer { confirmed: Confirmed { heartbeats: true, last: None }, sessions, ..peer }
     }
 }
 
@@ -119,8 +123,17 @@ impl NetStreamAppend<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            let Self { peers, node, lane, confirmed, .. } = self;
-            let session = lane.session(input).await.map_err(|error| rpc(&error))?;
+            let Self { peers, node, lane, confirmed, sessions, .. } = self;
+            if let Some(pace) = sessions {
+                pace.turn().await;
+            }
+            // openraft reads the log when the next request is asked for, so a pause makes that request larger.
+            let pace = Pace::new(peers.roles.clone(), *node, pace::ENTRIES);
+            let input = stream::unfold((input, pace), |(mut input, mut pace)| async move {
+                pace.turn().await;
+                Some((input.next().await?, (input, pace)))
+            });
+            let session = lane.session(Box::pin(input)).await.map_err(|error| rpc(&error))?;
             let answers = session.map(move |answer| {
                 if answer.as_ref().is_ok_and(|answer| confirmed.is_lost(answer)) {
                     warn_of_loss(peers, *node);

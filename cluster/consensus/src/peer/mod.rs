@@ -5,6 +5,7 @@
 //! * [`call`]: questions with answers in any order, with many in flight on one connection
 //! * [`snapshot`]: sends a snapshot, record by record
 //! * [`links`]: the directory that members behind NAT need to connect
+//! * `pace`: limits how often the leader sends to a learner
 //! * `priority`: puts heartbeats and log entries before other packets
 //! * `client`: sends openraft's requests
 //! * [`server`]: serves the connections of other members
@@ -18,6 +19,7 @@ mod client;
 pub mod frame;
 mod lane;
 pub mod links;
+mod pace;
 mod priority;
 pub mod server;
 pub mod snapshot;
@@ -32,6 +34,7 @@ use blixard_link_api::Directory;
 use blixard_util::locks::ignore_poison;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use openraft::metrics::RaftServerMetrics;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::call::Caller;
@@ -41,6 +44,8 @@ use crate::auth::protocols::GREETED_PEER;
 use crate::auth::tls::{CONNECT_MAX, Tls};
 use crate::auth::vouch::PeerCertificate;
 use crate::state::NodeId;
+use crate::types::Types;
+use crate::watch;
 
 /// An authenticated connection to another member.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + Any {}
@@ -109,6 +114,7 @@ pub struct Peers {
     node: NodeId,
     dialer: Dialer,
     callers: Arc<Mutex<BTreeMap<NodeId, Arc<Caller>>>>,
+    roles: pace::Roles,
 }
 
 impl Dialer {
@@ -162,7 +168,12 @@ impl Dialer {
 impl Peers {
     /// Connects `node` with `connector` to the members that the replica contains. Without keys there is none.
     pub fn new(node: NodeId, replica: Arc<Replica>, connector: Option<Arc<dyn Connect>>) -> Self {
-        Self { node, dialer: Dialer { replica, connector }, callers: Arc::default() }
+        Self { node, dialer: Dialer { replica, connector }, callers: Arc::default(), roles: Arc::default() }
+    }
+
+    /// Tells where to look up which members vote.
+    pub(super) fn follow_roles(&self, metrics: watch::Receiver<RaftServerMetrics<Types>>) {
+        self.roles.get_or_init(|| metrics);
     }
 
     /// This node.
@@ -174,9 +185,9 @@ impl Peers {
     pub fn caller(&self, node: NodeId, known: Option<&str>) -> Arc<Caller> {
         let mut callers = ignore_poison(self.callers.lock());
         // Members leave for good, so drop the callers of those that have left, unless they are still in use.
-        callers.retain(|other, caller| {
-            *other == node || Arc::strong_count(caller) > 1 || self.dialer.knows(*other)
-        });
+        if !callers.contains_key(&node) {
+            callers.retain(|other, caller| Arc::strong_count(caller) > 1 || self.dialer.knows(*other));
+        }
         let caller = callers.entry(node).or_insert_with(|| Arc::new(Caller::new(self.dialer.clone(), node)));
         if let Some(address) = known {
             caller.note_address(address);
