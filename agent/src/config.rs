@@ -111,7 +111,7 @@ pub struct Settings {
     /// Most disk space of all templates together [default: 4096]
     #[arg(long, value_name = "MIB")]
     pub templates_mib: Option<u32>,
-    /// Maximum number of spare VMMs, which speed up warm starts; 0 disables them [default: 4]
+    /// Maximum number of spare VMMs, which speed up starts; 0 disables them [default: 64]
     #[arg(long, value_name = "N")]
     pub spare_vmms: Option<u8>,
     /// Limit on concurrent VM starts; further starts are queued. 0 means no limit [default: 2 per processor]
@@ -259,7 +259,7 @@ impl Config {
             swap: settings.swap || from_file.swap,
             templates: settings.templates.or(from_file.templates).unwrap_or(32),
             templates_mib: settings.templates_mib.or(from_file.templates_mib).unwrap_or(4096),
-            spare_vmms: settings.spare_vmms.or(from_file.spare_vmms).unwrap_or(4),
+            spare_vmms: settings.spare_vmms.or(from_file.spare_vmms).unwrap_or(64),
             parallel_starts: settings.parallel_starts.or(from_file.parallel_starts),
             run,
         };

@@ -12,7 +12,7 @@ use crate::record::{Record, Recorded, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::Desired;
 use crate::system::unix_ms;
 use crate::vm::VmmState;
-use crate::{launch, oversized, shutdown, template, tracking};
+use crate::{launch, oversized, shutdown, spare_vmms, template, tracking};
 
 /// The newest events of a VMM's flight recorder, oldest first, each with the milliseconds between it and the
 /// last one.
@@ -39,8 +39,9 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
     if let Some(exit_record) = exit_record.as_ref().filter(|exit_record| !exit_record.events.is_empty()) {
         tracing::warn!(%vm, events = last_events(&exit_record.events), "the last events of a VMM that failed");
     }
-    if let Some(exit_record) = exit_record.as_ref().or(missed_handover(host, vm).as_ref())
-        && launch_again(host, vm, exit_record)?
+    let missed = missed_handover(host, vm);
+    if let Some(exit_record) = exit_record.as_ref().or(missed.as_ref())
+        && launch_again(host, vm, exit_record, missed.is_some())?
     {
         return Ok(());
     }
@@ -104,7 +105,7 @@ pub fn never_launched(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// An exit record for a spare VMM that died before it read its VM, and so could not write one.
+/// An exit record for a spare VMM that died before its guest could run, and may not have written one.
 fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
     let has_missed = host.core().vms.get(&vm)?.start.spare.as_ref()?.has_missed_its_vm();
     let reason = ExitReason::HostProblem { detail: "the process ended during the handover".into() };
@@ -122,8 +123,9 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
 }
 
 /// Repeats a warm start whose guest never received its assignment. If the VMM was a spare, the VM starts warm
-/// in a new VMM. Otherwise the VM boots. Returns whether the start is repeated.
-fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool, Failure> {
+/// in a new VMM. Otherwise the VM boots. A cold start is repeated only if a spare has `missed` it. Returns
+/// whether the start is repeated.
+fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord, missed: bool) -> Result<bool, Failure> {
     if !exit_record.unassigned || exit_record.reason == ExitReason::Killed {
         return Ok(false);
     }
@@ -137,7 +139,7 @@ fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
         // A compromised VMM can write any exit record.
         let has_run =
             entry.vmm.status().is_some_and(|status| status.guest_ready || status.workload.is_some());
-        if entry.start.must_boot
+        if (entry.start.must_boot && !missed)
             || has_run
             || !desired.is_some_and(|desired| desired.run && Some(desired.start) == start)
         {
@@ -150,7 +152,7 @@ fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
         tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
     }
     match (shape, &exit_record.reason) {
-        (Some(shape), _) if took_spare => template::spare::give_up(host, &shape, &reason),
+        (shape, _) if took_spare => spare_vmms::give_up(host, shape.as_ref(), &reason),
         // The VMM has not run the guest. That may be due to a disk or the nic of this VM alone.
         (Some(shape), ExitReason::BadConfig { .. } | ExitReason::HostProblem { .. }) => {
             host.templates.add_task(Task::Verify(shape));
@@ -161,7 +163,7 @@ fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
     never_launched(host, vm)?;
     host.change(vm, |entry| {
         entry.vmm = VmmState::Absent;
-        entry.start.must_boot = !took_spare;
+        entry.start.must_boot |= !took_spare;
     });
     Ok(true)
 }

@@ -480,7 +480,7 @@ fn give(host: &Host, volume: &KeptDisk, vm: VmId, recorded: Recorded) -> Result<
     let size_bytes = given.ok_or_else(|| Failure::new(format!("the volume {} is gone", volume.id), false))?;
     host.change(vm, |entry| entry.got_volume(size_bytes));
     // A refusal would tell the node that the VM has not got the disk.
-    if let Err(error) = host.record(Record::Volume { vm, size_bytes }) {
+    if let Err(error) = host.record(Record::Volume { vm, size_bytes, spare: None }) {
         tracing::warn!(%vm, %error, "cannot record the size of the attached volume");
     }
     tracing::info!(%vm, id = %volume.id, "attached a kept volume");

@@ -41,7 +41,7 @@
 //! * `moving`: the life cycle of VMs that move between hosts; [`cpu`]: the processor features of the host
 //! * `snapshot`: snapshots of running VMs, from which forks continue
 //! * [`template`]: warm starts; `shape`: which VMs share a template; `template_files`: its files
-//! * [`spare_thread`]: prepares disks and VMMs for the next starts
+//! * [`spare_thread`]: prepares disks and VMMs for the next starts; `spare_vmms`: how a VM gets such a VMM
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
 //! * [`guest_init`]: the init with which guests boot
 //! * `oversized`: ends VMMs whose logs or exit records are too large
@@ -124,6 +124,7 @@ mod saved;
 mod shape;
 mod shutdown;
 mod snapshot;
+mod spare_vmms;
 mod standby;
 mod storage_check;
 mod store;

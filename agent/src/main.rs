@@ -182,7 +182,7 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
         planned = plan.generation;
         let mut core = host.core();
         core.set_plan(plan);
-        core.names = names;
+        (core.names, core.has_unconfirmed_plan) = (names, true);
     }
     let lease = lease_file::stored(&host.config.run, &host.config.state, &host.boot_id);
     host.freezer.set_lease(lease.map(|lease| lease_file::extended(lease, &host.config.node_lease, planned)));

@@ -68,7 +68,7 @@ impl Facts {
     fn records(&self, plan: &VmPlan, recorded: &Recorded, arrival: Arrival) -> Vec<Record> {
         let (vm, mut facts) = (plan.vm, self.clone());
         let mut records = Vec::new();
-        records.extend(facts.volume_bytes.map(|size_bytes| Record::Volume { vm, size_bytes }));
+        records.extend(facts.volume_bytes.map(|size_bytes| Record::Volume { vm, size_bytes, spare: None }));
         records.extend(facts.has_snapshot.then_some(Record::Suspended { vm }));
         records.extend(facts.begun.map(|(start, at_ms)| Record::Begin { vm, start, at_ms }));
         if let (Some(memory), Some((start, _))) = (&mut facts.saved, facts.begun) {

@@ -47,7 +47,7 @@ impl Journal {
         durable::sync_folder_of(&path).map(|()| Self { file, bytes: 0 })
     }
 
-    /// Stores a change.
+    /// Adds a change. It must be [flushed](Self::flush) before the next one: only the last line may be torn.
     ///
     /// # Errors
     /// An I/O error. The journal may end with a part of the line, so nothing may be added to it.
@@ -61,6 +61,14 @@ impl Journal {
         line.push(b'\n');
         reserve::write(state, || self.file.write_all_at(&line, self.bytes))?;
         self.bytes += line.len() as u64;
+        Ok(self)
+    }
+
+    /// Waits until the last change survives a power loss.
+    ///
+    /// # Errors
+    /// As [`Self::append`].
+    pub fn flush(self) -> io::Result<Self> {
         self.file.sync_data().map(|()| self)
     }
 

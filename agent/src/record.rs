@@ -10,6 +10,8 @@ use blixard_vmm_api::health::Health;
 use blixard_vmm_api::{ExitReason, MoveId, VmId};
 use serde::{Deserialize, Serialize};
 
+use crate::disk::SpareDisk;
+
 /// Number of a VM on its host. Its uid is the first uid for VMs plus this number, its context id is 3 plus
 /// this number.
 pub type Slot = u32;
@@ -54,6 +56,9 @@ pub enum Record {
         vm: VmId,
         /// Size in bytes.
         size_bytes: u64,
+        /// See [`Recorded::spare_disk`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        spare: Option<SpareDisk>,
     },
     /// The snapshot from which the first start continues is on disk. From now on a missing snapshot counts as
     /// lost.
@@ -82,7 +87,7 @@ pub enum Record {
         /// Unix time in milliseconds.
         at_ms: u64,
     },
-    /// A VMM may exist from now on. This record is flushed before the VMM is started.
+    /// A VMM may exist from now on. This record is flushed before its guest runs.
     Launching {
         /// The VM.
         vm: VmId,
@@ -227,6 +232,8 @@ pub struct Recorded {
     pub image: Option<BlobRef>,
     /// Size of its volume in bytes, once the volume is complete.
     pub volume_bytes: Option<u64>,
+    /// The spare disk that has become its volume. After a power failure the file may have that name again.
+    pub spare_disk: Option<SpareDisk>,
     /// A VMM of it has run, or may have, so the volume holds its own data. Until then a fork can start over.
     pub ran: bool,
     /// The snapshot from which its first start continues is on disk.
@@ -317,9 +324,11 @@ impl Record {
                 now.arrival = arrival;
                 now.saved = saved;
             }
-            Self::Volume { size_bytes, .. } => now.volume_bytes = Some(size_bytes),
+            Self::Volume { size_bytes, spare, .. } => {
+                (now.volume_bytes, now.spare_disk) = (Some(size_bytes), spare.or(now.spare_disk));
+            }
             Self::Suspended { .. } => now.suspended = true,
-            Self::Discard { .. } => now.volume_bytes = None,
+            Self::Discard { .. } => (now.volume_bytes, now.spare_disk) = (None, None),
             Self::Nic { exists, .. } => now.nic = exists,
             Self::Begin { start, at_ms, .. } => {
                 now.begun = Some((start, at_ms));
@@ -344,7 +353,8 @@ impl Record {
     /// The shortest list of records that results in `recorded`.
     pub fn of(vm: VmId, recorded: &Recorded) -> Vec<Self> {
         let mut records = vec![recorded.admission(vm)];
-        records.extend(recorded.volume_bytes.map(|size_bytes| Self::Volume { vm, size_bytes }));
+        let spare = recorded.spare_disk;
+        records.extend(recorded.volume_bytes.map(|size_bytes| Self::Volume { vm, size_bytes, spare }));
         records.extend(recorded.suspended.then_some(Self::Suspended { vm }));
         records.extend(recorded.nic.then_some(Self::Nic { vm, exists: true }));
         records.extend(recorded.begun.map(|(start, at_ms)| Self::Begin { vm, start, at_ms }));

@@ -31,6 +31,8 @@ pub struct Shape {
     pub nics: usize,
     /// The baseline of its processor features. It is JSON, because shapes must have an order.
     cpu: Option<String>,
+    /// The image that the guest has mounted, and its file system. Without one, VMs of all images fit.
+    pub image: Option<(BlobRef, String)>,
 }
 
 impl Shape {
@@ -78,7 +80,13 @@ impl Shape {
             disks,
             nics,
             cpu,
+            image: None,
         })
+    }
+
+    /// The same shape for only the VMs with the image of this one.
+    pub fn with_image_of(&self, plan: &VmPlan) -> Self {
+        Self { image: Some((plan.image, plan.image_fs.clone())), ..self.clone() }
     }
 
     /// The content of its kernel.
@@ -109,6 +117,12 @@ pub(crate) mod tests {
 
     pub fn init() -> Digest {
         Digest::from_bytes([1; 32])
+    }
+
+    /// The shape of the VMs with an image of this size.
+    pub fn shape_of_image(size_bytes: u64) -> Shape {
+        let any = shape(64);
+        Shape { image: Some((BlobRef { size_bytes, ..any.kernel }, "erofs".into())), ..any }
     }
 
     /// The shape of a VM with this much memory.

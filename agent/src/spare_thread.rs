@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use blixard_util::locks::ignore_poison;
 
 use crate::host::Host;
-use crate::template::spare;
+use crate::host_memory::HostMemory;
+use crate::spare_vmms;
 
 /// Time between two checks for free processors, and for spares that are no longer needed.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
@@ -37,17 +38,22 @@ impl Load {
 pub fn run(host: &Host) -> ! {
     let mut load = Load::default();
     let mut just_prepared_disks = false;
+    let (mut memory, mut read_at) = (None, None::<Instant>);
     loop {
         let cpus = usize::try_from(host.cpus()).unwrap_or(usize::MAX);
+        if read_at.is_none_or(|at| at.elapsed() >= CHECK_PAUSE) {
+            (memory, read_at) = (HostMemory::read(&host.cgroups).ok(), Some(Instant::now()));
+        }
         let mut core = host.core();
         if core.spares.is_idle() && !core.wants_spare_disks {
             drop(ignore_poison(host.spare_wanted.wait(core)));
             continue;
         }
-        let unneeded = core.spares.remove_unneeded(Instant::now());
+        let unneeded = core.spares.remove_unneeded(memory, Instant::now());
         if !unneeded.is_empty() {
             core.spares.are_ending = true;
             drop(core);
+            tracing::debug!(count = unneeded.len(), "ending spare VMMs");
             unneeded.iter().for_each(|spare| spare.vmm.end());
             host.core().spares.are_ending = false;
             continue;
@@ -55,12 +61,13 @@ pub fn run(host: &Host) -> ! {
         let may_prepare = load.leaves_room(core.starting(), cpus, Instant::now());
         // Each start asks for disks again. Without turns, steady starts would leave no time for VMMs.
         let prefer_vmm = may_prepare && (std::mem::take(&mut just_prepared_disks) || !core.wants_spare_disks);
-        if prefer_vmm && let Some(shape) = core.spares.next_wanted() {
+        if prefer_vmm && let Some(kind) = core.spares.next_wanted() {
             drop(core);
-            spare::provide(host, &shape);
+            spare_vmms::provide(host, &kind);
         } else if may_prepare && std::mem::take(&mut core.wants_spare_disks) {
             drop(core);
-            host.disks.prepare();
+            let wants_more = host.disks.prepare();
+            host.core().wants_spare_disks |= wants_more;
             just_prepared_disks = true;
         } else {
             drop(ignore_poison(host.spare_wanted.wait_timeout(core, CHECK_PAUSE)));

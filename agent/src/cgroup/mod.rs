@@ -311,6 +311,14 @@ impl CgroupTree {
         File::open(&path).map(Into::into).map_err(file_error("open", &path))
     }
 
+    /// Moves a process into the leaf of spare VMMs.
+    ///
+    /// # Errors
+    /// See [`CgroupError::File`].
+    pub fn move_to_spares(&self, pid: i32) -> Result<(), CgroupError> {
+        write(&self.root.join(SPARES).join("cgroup.procs"), &pid.to_string())
+    }
+
     /// Moves a process with all its threads into a VM's leaf.
     ///
     /// # Errors

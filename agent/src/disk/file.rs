@@ -18,7 +18,7 @@ use blixard_vmm_api::VmId;
 
 use super::file_copy::FileCopy;
 use super::geometry::Geometry;
-use super::spares::Spares;
+use super::spares::{self, SpareDisk, Spares};
 use super::{DiskDriver, DiskError, Saved, Space, handover, new_file};
 use crate::{copy, durable};
 
@@ -30,6 +30,8 @@ const SAVED: &str = "volume";
 /// Name of an empty file among the disks. Agents that do not track changes take it for an unfinished
 /// disk, and remove it when they start.
 pub(crate) const WITNESS: &str = "tracking.new";
+/// The folders of the disks and of the spares, in the state folder.
+const FOLDERS: (&str, &str) = ("volumes", "spares");
 /// Maximum number of templates. They are cheap to create again.
 pub(super) const TEMPLATES_MAX: usize = 64;
 
@@ -48,16 +50,30 @@ pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> DiskError
     move |source| DiskError::Io { operation, source }
 }
 
+fn path_in(disks: &Path, vm: VmId) -> PathBuf {
+    disks.join(format!("{vm}.img"))
+}
+
+/// Gives VMs the spare disks that they had before a power failure. Call this before a driver is opened.
+///
+/// # Errors
+/// See [`DiskError::Io`].
+pub fn restore_spares(state: &Path, taken: impl Iterator<Item = (VmId, SpareDisk)>) -> Result<(), DiskError> {
+    let disks = state.join(FOLDERS.0);
+    let taken = taken.map(|(vm, spare)| (spare, path_in(&disks, vm)));
+    spares::restore(&state.join(FOLDERS.1), taken).map_err(failed("rename"))
+}
+
 impl FileDisks {
     /// Opens the driver with its folders in `state`.
     ///
     /// # Errors
     /// The folders cannot be created.
     pub fn open(state: &Path) -> Result<Self, DiskError> {
-        let (disks, templates) = (state.join("volumes"), state.join("templates"));
+        let (disks, templates) = (state.join(FOLDERS.0), state.join("templates"));
         durable::folder(&disks).map_err(failed("create the folder for"))?;
         durable::folder(&templates).map_err(failed("create the folder for"))?;
-        let spares = Spares::open(state.join("spares")).map_err(failed("create the folder for"))?;
+        let spares = Spares::open(state.join(FOLDERS.1)).map_err(failed("create the folder for"))?;
         let unnamed = |folder: &Path| {
             OpenOptions::new()
                 .read(true)
@@ -78,7 +94,7 @@ impl FileDisks {
     }
 
     fn path(&self, vm: VmId) -> PathBuf {
-        self.disks.join(format!("{vm}.img"))
+        path_in(&self.disks, vm)
     }
 
     /// The path of a disk until it is complete.
@@ -140,13 +156,6 @@ impl FileDisks {
         let disk = File::open(self.path(vm)).map_err(failed("open"))?;
         let copy = new_file(&to.folder.join(SAVED)).map_err(failed("create the copy of"));
         Ok((disk, copy.map_err(|error| self.no_space(self.size(vm).ok().flatten().unwrap_or(0), error))?))
-    }
-
-    fn copy_template(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
-        if self.spares.take(size_bytes, &self.path(vm)) {
-            return durable::sync_folder_of(&self.path(vm)).map_err(failed("rename"));
-        }
-        self.fill(vm, &self.template(size_bytes)?, size_bytes)
     }
 
     fn fill(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), DiskError> {
@@ -235,15 +244,23 @@ fn run_mkfs(path: &Path, sizes: &[String], extended: &str) -> Result<(), DiskErr
 impl DiskDriver for FileDisks {
     fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
         if self.has(vm) {
-            return Ok(());
+            // An earlier attempt may have ended before its flush or its record.
+            return durable::sync_folder_of(&self.path(vm)).map_err(failed("rename"));
         }
-        self.copy_template(vm, size_bytes).map_err(|error| self.not_made(vm, size_bytes, error))
+        let filled = self.template(size_bytes).and_then(|empty| self.fill(vm, &empty, size_bytes));
+        filled.map_err(|error| self.not_made(vm, size_bytes, error))
     }
 
-    fn prepare(&self) {
-        if !self.space().is_crowded() {
-            self.spares.refill(|size_bytes| self.template(size_bytes).ok());
+    fn take_spare(&self, vm: VmId, size_bytes: u64) -> Result<Option<SpareDisk>, DiskError> {
+        Ok(if self.size(vm)?.is_some() { None } else { self.spares.take(size_bytes, &self.path(vm)) })
+    }
+
+    fn prepare(&self) -> bool {
+        if self.space().is_crowded() {
+            self.spares.clear();
+            return false;
         }
+        self.spares.refill(|size_bytes| self.template(size_bytes).ok())
     }
 
     fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError> {

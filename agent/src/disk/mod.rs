@@ -33,6 +33,7 @@ pub mod thin;
 use file::FileDisks;
 use file_copy::FileCopy;
 use index::IndexError;
+pub use spares::SpareDisk;
 use thin::ThinDisks;
 
 /// Why an operation on a disk failed.
@@ -169,8 +170,19 @@ pub trait DiskDriver: Send + Sync + std::fmt::Debug {
     /// See [`DiskError`].
     fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError>;
 
-    /// Does work ahead, so that the next calls of [`Self::create`] are quicker.
-    fn prepare(&self) {}
+    /// Gives a VM without a disk an empty one that was made ahead, if there is one. This is durable once the
+    /// ledger has the result.
+    ///
+    /// # Errors
+    /// See [`DiskError`].
+    fn take_spare(&self, _vm: VmId, _size_bytes: u64) -> Result<Option<SpareDisk>, DiskError> {
+        Ok(None)
+    }
+
+    /// Makes some spare disks, or removes all if space is short. Returns whether more are wanted.
+    fn prepare(&self) -> bool {
+        false
+    }
 
     /// Begins a copy that the caller fills in steps while the VM runs. Returns `None` if that is not needed,
     /// because [`Self::save`] takes no time, whatever the disk holds.

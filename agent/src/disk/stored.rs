@@ -192,8 +192,12 @@ impl DiskDriver for StoredDisks {
         self.local.list()
     }
 
-    fn prepare(&self) {
-        self.local.prepare();
+    fn take_spare(&self, vm: VmId, size_bytes: u64) -> Result<Option<super::SpareDisk>, DiskError> {
+        if self.storages.image(vm).is_some() { Ok(None) } else { self.local.take_spare(vm, size_bytes) }
+    }
+
+    fn prepare(&self) -> bool {
+        self.local.prepare()
     }
 
     fn drop_saved(&self, is_needed: &dyn Fn(VmId) -> bool) -> Result<(), DiskError> {

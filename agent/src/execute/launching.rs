@@ -15,18 +15,25 @@ use blixard_vmm_api::standby::Tracking;
 use super::planned::{mtu, plan, slot};
 use super::serving;
 use crate::failure::Failure;
+use crate::host::spares::Kind;
 use crate::host::{Host, HostCheck};
 use crate::jail::JailedProcess;
-use crate::launch::{self, Jail, Origin, Resources};
+use crate::launch::spare::SpareOrigin;
+use crate::launch::{self, Invocation, Jail, Origin, Resources};
+use crate::ledger::Position;
 use crate::named::attach;
 use crate::record::{ProcessId, Record, Slot};
+use crate::shape::Shape;
+use crate::spare_vmms::{self, Claimed};
 use crate::system::{monotonic_us, unix_ms};
-use crate::template::spare;
+use crate::template_files::Template;
 use crate::vmm_watch::VmmProcess;
 use crate::{exit, passthrough, periods, process, snapshot, template, tracking, vm_disks, vmm_link};
 
 /// In the report of a warm start: the part of the launch that opens the template.
 const TEMPLATE_STEP: &str = "template";
+/// The same part once more, if the template has the VM's image.
+const IMAGE_STEP: &str = "image-template";
 /// The part of the launch that hands the VM over to a spare VMM.
 const SPARE_STEP: &str = "spare";
 
@@ -58,9 +65,18 @@ fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
     let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.start.must_boot);
     let template = (!must_boot).then(|| template::open(host, plan)).flatten();
     host.change(plan.vm, |entry| {
-        entry.start.times.retain(|time| time.step != TEMPLATE_STEP && time.step != SPARE_STEP);
-        if template.is_some() {
-            entry.start.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
+        entry
+            .start
+            .times
+            .retain(|time| ![TEMPLATE_STEP, IMAGE_STEP, SPARE_STEP].contains(&time.step.as_str()));
+        if let Some(template) = &template {
+            let (has_image, end_us) = (template.shape.image.is_some(), monotonic_us());
+            entry.start.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us });
+            entry.start.times.extend(has_image.then(|| StepTime {
+                step: IMAGE_STEP.into(),
+                begin_us,
+                end_us,
+            }));
         }
         entry.start.must_boot = template.is_none();
         entry.start.template = template.as_ref().map(|template| template.shape.clone());
@@ -144,6 +160,42 @@ pub(super) fn check_processor(host: &Host, vm: VmId) -> Result<(), Failure> {
     why.map_or(Ok(()), |why| Err(Failure::permanent(why)))
 }
 
+/// Takes a spare VMM for a VM that starts from this template, or boots.
+fn claim_spare(host: &Host, plan: &VmPlan, warm_from: Option<(Shape, Arc<Template>)>) -> Option<Claimed> {
+    let VmPlan { vm, vcpus, memory_mib, .. } = *plan;
+    host.core().spares.launched_mib = memory_mib;
+    match warm_from {
+        Some((shape, template)) => spare_vmms::claim(host, vm, Kind::Warm(Box::new(shape)), Some(&template)),
+        // These cannot repeat a launch after a spare has failed, or need another jail.
+        None if plan.fork.is_some() || plan.needs_virtiofsd() || !plan.devices.is_empty() => None,
+        None => spare_vmms::claim(host, vm, Kind::Blank { vcpus, memory_mib }, None),
+    }
+}
+
+/// Lets a guest run once its launch is on disk, at `position` of the ledger. A spare builds the VM meanwhile.
+fn start_vmm(
+    host: &Host,
+    plan: &VmPlan,
+    invocation: Invocation,
+    spare: Option<Claimed>,
+    (jail, position): (&Jail<'_>, Position),
+) -> Result<(JailedProcess, Option<(SpareOrigin, StepTime)>), Failure> {
+    let begin_us = monotonic_us();
+    let spare = spare.and_then(|spare| spare.hand_over(host, plan.vm, &invocation));
+    let handover = StepTime { step: SPARE_STEP.into(), begin_us, end_us: monotonic_us() };
+    // If a power loss erased the record, the start could run twice.
+    host.ledger.sync_to(position)?;
+    // Opening files and flushing take time, so the lease may have ended since this step was chosen. The step
+    // is chosen again when the lease is renewed.
+    if !host.freezer.allows(plan) {
+        return Err(Failure::new("the lease of this host has ended", false));
+    }
+    Ok(match spare.and_then(Claimed::release) {
+        Some(spare) => (spare.process, Some((spare.origin, handover))),
+        None => (invocation.launch(jail)?, None),
+    })
+}
+
 pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let mut plan = plan(host, vm)?;
     check_processor(host, vm).map_err(|it| Failure { reason: format!("{}; {WAY_OUT}", it.reason), ..it })?;
@@ -176,7 +228,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let devices = passthrough::claim(vm, &host.config.devices, &plan.devices, &host.config.state, is_here)?;
     let file_systems = serving::start_daemons(host, &plan, false)?;
     // This comes after the volumes, because the launch is repeated while another VM has one of them.
-    let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));
+    let spare = claim_spare(host, &plan, warm_from);
     let (start, slot) = (plan.start, slot(host, vm)?);
     // The cluster counts running time from `Begin`, so a long queue would reset the restart backoff.
     if host.core().vms.get(&vm).is_some_and(|entry| entry.comes_from_queue(start)) {
@@ -194,14 +246,6 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     }
     let (boot, writes) = (host.boot_id.clone(), vm_disks::to_record(&plan));
     let position = host.record(Record::Launching { vm, start, boot, writes })?;
-    // If a power loss erased this record, the start could run twice.
-    host.ledger.sync_to(position)?;
-    // Opening files and flushing take time, so the lease may have ended since this step was chosen. The step
-    // is chosen again when the lease is renewed.
-    if !host.freezer.allows(&plan) {
-        exit::never_launched(host, vm)?;
-        return Err(Failure::new("the lease of this host has ended", false));
-    }
     // A VM takes the slot of its spare VMM.
     let jail = Jail { identity: host.config.uid_base.saturating_add(slot), ..jail };
     let cpu = host.core().plan.as_ref().and_then(|plan| plan.cpu.clone());
@@ -226,27 +270,19 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         cpu,
         standby,
     };
-    let (mut handover, mut origin) = (None, None);
-    let launched = launch::invocation(&plan, resources).and_then(|invocation| {
-        let begin_us = monotonic_us();
-        let Some(spare) = spare.and_then(|spare| spare.hand_over(host, vm, &invocation)) else {
-            return invocation.launch(&jail);
-        };
-        handover = Some(StepTime { step: SPARE_STEP.into(), begin_us, end_us: monotonic_us() });
-        origin = Some(spare.origin);
-        Ok(spare.process)
-    });
-    let process = launched.map_err(|error| {
+    let invocation = launch::invocation(&plan, resources).map_err(Failure::from);
+    let launched = invocation.and_then(|it| start_vmm(host, &plan, it, spare, (&jail, position)));
+    let (process, from_spare) = launched.inspect_err(|_| {
         if let Err(failure) = exit::never_launched(host, vm) {
             tracing::warn!(%vm, reason = failure.reason, "cannot record that no VMM was launched");
         }
-        Failure::from(error)
     })?;
-    let process = attach_vmm(host, vm, process)?;
+    let (origin, handover) = from_spare.unzip();
     host.change(vm, |entry| {
         entry.start.spare = origin;
         entry.start.times.extend(handover);
     });
+    let process = attach_vmm(host, vm, process)?;
     host.record(Record::Launched { vm, start, process })?;
     tracing::info!(%vm, pid = process.pid, start = start.0, "VMM started");
     host.core().named.unwant_images(&plan);

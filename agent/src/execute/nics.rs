@@ -54,9 +54,9 @@ fn lost_network(host: &Host, name: &str) {
 pub(super) fn remove_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
     // Close the TAP too: it does not work without its nic.
     host.close_taps(vm);
-    let alone = ignore_poison(host.nic_change.lock());
+    let no_update = ignore_poison(host.nic_change.read());
     host.netd.remove_nic(&NicId::new(vm, 0)).map_err(|e| Failure::temporary(&e))?;
-    drop(alone);
+    drop(no_update);
     let recorded = host.core().vms.get(&vm).is_some_and(|v| v.recorded.is_some());
     if recorded {
         host.record(Record::Nic { vm, exists: false })?;

@@ -75,6 +75,7 @@ pub(super) fn make_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
     host.change(vm, |entry| entry.observed.storage = true);
     let has_run = host.core().recorded(vm).is_some_and(|recorded| recorded.ran);
     let there = host.change(vm, |entry| entry.observed.volume_bytes.filter(|_| has_run));
+    let mut spare = None;
     let size = match (there, &plan.fork) {
         // The ledger lacks a disk that has a user's data, such as a promoted copy.
         (Some(size), _) => size,
@@ -85,12 +86,15 @@ pub(super) fn make_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
         }
         (None, None) => {
             let size = plan.volume.size_bytes;
-            host.disks.create(vm, size).map_err(|e| no_volume(host, &e))?;
+            spare = host.disks.take_spare(vm, size).map_err(|e| no_volume(host, &e))?;
+            if spare.is_none() {
+                host.disks.create(vm, size).map_err(|e| no_volume(host, &e))?;
+            }
             size
         }
     };
     host.change(vm, |entry| entry.observed.volume_bytes = Some(size));
-    host.record(Record::Volume { vm, size_bytes: size })?;
+    host.record(Record::Volume { vm, size_bytes: size, spare })?;
     Ok(())
 }
 
@@ -98,7 +102,7 @@ pub(super) fn grow_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
     let size_bytes = plan(host, vm)?.volume.size_bytes;
     attach::grow(host, vm, size_bytes).map_err(|e| no_volume(host, &e))?;
     host.change(vm, |entry| entry.observed.volume_bytes = Some(size_bytes));
-    host.record(Record::Volume { vm, size_bytes })?;
+    host.record(Record::Volume { vm, size_bytes, spare: None })?;
     Ok(())
 }
 
@@ -107,7 +111,7 @@ pub(super) fn return_volume(host: &Host, vm: VmId) -> Result<(), Failure> {
     let returned = kept::return_to_vm(host, vm, plan.epoch, &plan.project);
     if let Some(size_bytes) = returned.map_err(|e| Failure::temporary(&e))? {
         host.change(vm, |entry| entry.got_volume(size_bytes));
-        host.record(Record::Volume { vm, size_bytes })?;
+        host.record(Record::Volume { vm, size_bytes, spare: None })?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use blixard_vmm_api::VmId;
 use super::files::{Histories, Stamp, Writer};
 use super::periods::{Keeper, Period, Periods};
 use crate::disk::file_copy::FileCopy;
-use crate::disk::{DiskDriver, DiskError, Saved, Space};
+use crate::disk::{DiskDriver, DiskError, Saved, Space, SpareDisk};
 
 /// A driver whose volumes may be tracked.
 #[derive(Debug)]
@@ -47,6 +47,11 @@ impl DiskDriver for TrackedDisks {
     fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), DiskError> {
         self.forget(vm)?;
         self.inner.create(vm, size_bytes)
+    }
+
+    fn take_spare(&self, vm: VmId, size_bytes: u64) -> Result<Option<SpareDisk>, DiskError> {
+        self.forget(vm)?;
+        self.inner.take_spare(vm, size_bytes)
     }
 
     fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, DiskError> {
@@ -112,7 +117,7 @@ impl DiskDriver for TrackedDisks {
     }
 
     unchanged! {
-        prepare() -> ();
+        prepare() -> bool;
         save_ahead(vm: VmId, to: &Saved) -> Result<Option<FileCopy>, DiskError>;
         save(vm: VmId, to: &Saved) -> Result<(), DiskError>;
         create_saved(saved: &Saved, size_bytes: u64) -> Result<(), DiskError>;

@@ -1,7 +1,7 @@
 //! The state that all threads share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::Digest;
@@ -32,6 +32,7 @@ use crate::vmm_watch::Watch;
 pub(crate) mod age;
 mod checks;
 pub(crate) mod copies;
+mod early_starts;
 mod images;
 pub(crate) mod kept;
 mod keys;
@@ -102,8 +103,8 @@ pub struct Host {
     pub init: Result<GuestInit, String>,
     /// Client of netd, for networks and nics.
     pub netd: NetdClient,
-    /// Held while a nic is removed or updated, because netd would create a removed one again.
-    pub(crate) nic_change: Mutex<()>,
+    /// Removals of nics share this, and an update has it alone, because netd would create a removed nic again.
+    pub(crate) nic_change: RwLock<()>,
     /// Waits for the events and the end of VMMs.
     pub watch: Watch,
     /// Boot id of the host.
@@ -143,6 +144,8 @@ impl Host {
         cgroups: Result<Option<CgroupTree>, String>,
     ) -> Result<(Self, BTreeMap<VmId, Recorded>), String> {
         let (ledger, recorded) = Ledger::open(&config.state.join(ledger::FILE)).map_err(|e| sentence(&e))?;
+        let taken = recorded.iter().filter_map(|(vm, recorded)| Some((*vm, recorded.spare_disk?)));
+        disk::file::restore_spares(&config.state, taken).map_err(|e| sentence(&e))?;
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
         let histories = Arc::new(Histories::new(&config.state));
         let periods = Periods::load(&config.state).map_err(|e| format!("cannot read the periods: {e}"))?;
@@ -166,7 +169,7 @@ impl Host {
             templates: Templates::new(TemplateLimits::of(&config)),
             cgroups,
             netd: NetdClient::new(config.netd.clone()),
-            nic_change: Mutex::default(),
+            nic_change: RwLock::default(),
             watch: Watch::new().map_err(|e| format!("cannot watch VMMs: {e}"))?,
             boot_id: system::boot_id()?,
             memory_mib,

@@ -40,7 +40,9 @@ impl Host {
             self.report_changed.notify_all();
         }
         // The cluster would take the report of a displaced VM for that of the new VM with its id.
-        let of_vm = |vm: VmId| core.vms.get(&vm).filter(|_| !core.is_displaced(vm))?.report().cloned();
+        // And the phase of a VM follows from its plan, which may be lost.
+        let is_reported = |vm: VmId| !core.is_displaced(vm) && !core.is_ahead_of_plan(vm);
+        let of_vm = |vm: VmId| core.vms.get(&vm).filter(|_| is_reported(vm))?.report().cloned();
         let changed = core.report_log.since(revision).filter(|_| only_changes && core.instance == instance);
         let (since, mut vms, mut gone) = (changed.as_ref().map(|_| revision), vec![], BTreeSet::new());
         for vm in changed.map_or_else(|| core.vms.keys().copied().collect(), Vec::from_iter) {

@@ -37,6 +37,8 @@ const WAIT_PAUSE: Duration = Duration::from_millis(50);
 pub struct Core {
     /// The stored plan; `None` before the first one.
     pub plan: Option<Arc<HostPlan>>,
+    /// That plan is from an earlier agent, and the node has sent none since.
+    pub has_unconfirmed_plan: bool,
     /// The VMs of the stored plan.
     pub planned: BTreeMap<VmId, Arc<VmPlan>>,
     /// The planned VMs that sleep when they are idle.
@@ -280,7 +282,7 @@ impl Core {
     /// The next action for a VM, regardless of other starts.
     fn due_action(&mut self, vm: VmId, host: &Host) -> NextAction {
         // Before the first plan arrives we cannot know which VMs to remove.
-        if self.plan.is_none() {
+        if self.plan.is_none() || self.is_ahead_of_plan(vm) {
             return NextAction::Nothing;
         }
         if self.waits_for_volume(vm) || (self.waits_for_copy(vm) && self.recorded(vm).is_none()) {

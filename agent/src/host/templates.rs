@@ -19,6 +19,8 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_sec
 const FORGOTTEN: Duration = Duration::from_secs(3600);
 /// Most shapes that wait for their template, and most whose failures are remembered.
 const SHAPES_MAX: usize = 64;
+/// At most one of this many places holds the template of an image.
+const IMAGE_SHARE: usize = 4;
 
 /// How many templates a host may have, and how much disk space they may take together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -76,6 +78,8 @@ struct Shelf {
     ready: BTreeMap<Shape, (Arc<Template>, Option<Instant>)>,
     /// The shapes that VMs have asked for since [`Templates::take_used`].
     used: BTreeSet<Shape>,
+    /// The shapes with an image that have started warm without a template of their own, the newest last.
+    seen: VecDeque<Shape>,
     tasks: VecDeque<Task>,
     /// When a template last failed, how long to wait after that, and the reason.
     failed: BTreeMap<Shape, (Instant, Duration, String)>,
@@ -91,14 +95,15 @@ impl Templates {
         Self { shelf: Mutex::new(Shelf { limits, ..Shelf::default() }), task_added: Condvar::new() }
     }
 
-    /// Changes the limits. Removes the templates that were unused for longest, until the others fit.
+    /// Changes the limits. Removes templates until the others fit: first those of images, then those that
+    /// were unused for longest.
     pub fn set_limits(&self, limits: TemplateLimits) {
         let mut shelf = self.shelf();
         shelf.is_full &= shelf.limits == limits;
         shelf.limits = limits;
         let mut removed = vec![];
         while shelf.ready.len() > limits.count || shelf.bytes() > limits.bytes {
-            let oldest = shelf.ready.iter().min_by_key(|(_, (_, used))| *used);
+            let oldest = shelf.ready.iter().min_by_key(|(shape, (_, used))| (shape.image.is_none(), *used));
             let Some(shape) = oldest.map(|(shape, _)| shape.clone()) else { break };
             removed.push(shelf.ready.remove(&shape));
         }
@@ -126,6 +131,26 @@ impl Templates {
         None
     }
 
+    /// The template for a shape with an image, to start a VM from it. The second VM that lacks it asks for
+    /// it.
+    pub fn take_for_image(&self, shape: &Shape, now: Instant) -> Option<Arc<Template>> {
+        let mut shelf = self.shelf();
+        if let Some((template, used)) = shelf.ready.get_mut(shape) {
+            *used = Some(now);
+            return Some(Arc::clone(template));
+        }
+        if !shelf.seen.contains(shape) {
+            if shelf.seen.len() >= SHAPES_MAX {
+                shelf.seen.pop_front();
+            }
+            shelf.seen.push_back(shape.clone());
+        } else if shelf.displaced(shape, shape.template_bytes(), now).is_some() {
+            drop(shelf);
+            self.add_task(Task::Make(shape.clone()));
+        }
+        None
+    }
+
     /// The shapes that VMs have asked for since the last call.
     pub fn take_used(&self) -> BTreeSet<Shape> {
         std::mem::take(&mut self.shelf().used)
@@ -134,7 +159,7 @@ impl Templates {
     /// Whether a shape lacks a template, and one would fit without displacing those of `others`.
     pub fn has_room_beside(&self, others: &[Shape], shape: &Shape, now: Instant) -> bool {
         let shelf = self.shelf();
-        let displaced = shelf.displaced(shape.template_bytes(), now);
+        let displaced = shelf.displaced(shape, shape.template_bytes(), now);
         !shelf.ready.contains_key(shape)
             && displaced.is_some_and(|all| !all.iter().any(|it| others.contains(it)))
     }
@@ -158,7 +183,10 @@ impl Templates {
         let mut shelf = self.shelf();
         loop {
             shelf.is_working = !shelf.tasks.is_empty();
-            match shelf.tasks.pop_front() {
+            // VMs that boot gain more from a template than those that start warm already.
+            let is_urgent = |task: &Task| !matches!(task, Task::Make(shape) if shape.image.is_some());
+            let next = shelf.tasks.iter().position(is_urgent).unwrap_or(0);
+            match shelf.tasks.remove(next) {
                 Some(task) => return task,
                 None => shelf = ignore_poison(self.task_added.wait(shelf)),
             }
@@ -170,14 +198,18 @@ impl Templates {
         let mut shelf = self.shelf();
         let rests = shelf.failed.get(shape).is_some_and(|(at, pause, _)| now < *at + *pause);
         let is_needed = !rests && !shelf.ready.contains_key(shape);
-        shelf.is_full = is_needed && shelf.displaced(bytes, now).is_none();
-        is_needed && !shelf.is_full
+        let fits = shelf.displaced(shape, bytes, now).is_some();
+        if shape.image.is_none() {
+            shelf.is_full = is_needed && !fits;
+        }
+        is_needed && fits
     }
 
     /// Whether VMs get templates.
     pub fn status(&self, now: Instant) -> TemplateStatus {
         let shelf = self.shelf();
-        let failures = shelf.failed.iter().filter(|(shape, _)| !shelf.ready.contains_key(shape));
+        let lacks = |shape: &Shape| shape.image.is_none() && !shelf.ready.contains_key(shape);
+        let failures = shelf.failed.iter().filter(|(shape, _)| lacks(shape));
         let recent = failures.map(|(_, it)| it).filter(|(at, pause, _)| now < *at + *pause + FORGOTTEN);
         match recent.max() {
             _ if shelf.limits.count == 0 || shelf.limits.bytes == 0 => TemplateStatus::Off,
@@ -192,7 +224,7 @@ impl Templates {
     /// If no VM has asked for it, it is not `is_used`, and makes room for any other.
     pub fn add(&self, shape: Shape, template: Template, is_used: bool, now: Instant) {
         let mut shelf = self.shelf();
-        let Some(displaced) = shelf.displaced(template.bytes(), now) else { return };
+        let Some(displaced) = shelf.displaced(&shape, template.bytes(), now) else { return };
         let removed: Vec<_> = displaced.iter().map(|shape| shelf.ready.remove(shape)).collect();
         shelf.ready.insert(shape, (Arc::new(template), is_used.then_some(now)));
         // Closing their files frees blocks of the disk. No start must wait for that.
@@ -231,15 +263,26 @@ impl Shelf {
         self.ready.values().map(|(template, _)| template.bytes()).sum()
     }
 
-    /// The templates that must go so that one of this many bytes fits; `None` if that is not possible.
-    fn displaced(&self, bytes: u64, now: Instant) -> Option<Vec<Shape>> {
-        let mut oldest: Vec<_> = self.ready.iter().collect();
-        oldest.sort_by_key(|(_, (_, used))| *used);
+    /// The templates that must go so that one of this many bytes fits; `None` if that is not possible. The
+    /// template of an image displaces no other kind, and gives way to that kind at once.
+    fn displaced(&self, new: &Shape, bytes: u64, now: Instant) -> Option<Vec<Shape>> {
+        let of_images = self.ready.keys().filter(|shape| shape.image.is_some()).count();
+        let (count, most) = (self.ready.len(), self.limits.count);
+        let mut excess = (count + 1).saturating_sub(most);
+        if new.image.is_some() {
+            excess = excess.max((of_images + 1).saturating_sub(most / IMAGE_SHARE));
+        }
+        let may_go = |shape: &Shape, used: &Option<Instant>| match (&new.image, &shape.image) {
+            (None, Some(_)) => true,
+            (Some(_), None) => false,
+            _ => used.is_none_or(|at| now >= at + IDLE_MIN),
+        };
+        let mut oldest: Vec<_> = self.ready.iter().filter(|(shape, (_, used))| may_go(shape, used)).collect();
+        oldest.sort_by_key(|(shape, (_, used))| (shape.image.is_none(), *used));
         let mut total = self.bytes() + bytes;
         let (mut oldest, mut displaced) = (oldest.into_iter(), vec![]);
-        while total > self.limits.bytes || oldest.len() >= self.limits.count {
-            let (shape, (template, _)) =
-                oldest.next().filter(|(_, (_, used))| used.is_none_or(|at| now >= at + IDLE_MIN))?;
+        while total > self.limits.bytes || displaced.len() < excess {
+            let (shape, (template, _)) = oldest.next()?;
             total -= template.bytes();
             displaced.push(shape.clone());
         }
@@ -250,7 +293,7 @@ impl Shelf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::tests::shape;
+    use crate::shape::tests::{shape, shape_of_image};
     use crate::template_files::tests::template;
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -301,6 +344,25 @@ mod tests {
         assert!(templates.wants(&shape(128), 1, now));
         templates.take(&shape(64), now).unwrap();
         assert!(!templates.wants(&shape(128), 1, now));
+    }
+
+    #[test]
+    fn an_image_gets_a_template_when_it_is_used_again_and_never_takes_the_place_of_another_kind() {
+        let (templates, now) = (Templates::new(TemplateLimits { count: 4, bytes: 1 << 30 }), Instant::now());
+        let [one, two] = [1, 2].map(shape_of_image);
+        assert!(templates.take_for_image(&one, now).is_none() && templates.shelf().tasks.is_empty());
+        assert!(templates.take_for_image(&one, now).is_none() && templates.take(&shape(64), now).is_none());
+        assert_eq!([(); 2].map(|()| templates.next_task()), [shape(64), one.clone()].map(Task::Make));
+        templates.add(one.clone(), template(), true, now);
+        assert!(templates.take_for_image(&one, now).is_some());
+        assert!(!templates.wants(&two, 1, now) && templates.wants(&two, 1, now + IDLE_MIN));
+        assert!(!templates.shelf().is_full);
+        for mib in [64, 128, 256, 512] {
+            assert!(templates.get(&one).is_some());
+            templates.add(shape(mib), template(), true, now);
+        }
+        assert!(templates.get(&one).is_none() && templates.get(&shape(512)).is_some());
+        assert!(!templates.wants(&one, 1, now + IDLE_MIN));
     }
 
     #[test]

@@ -136,7 +136,7 @@ pub fn republish(host: &Host) -> bool {
 
 /// Repairs or changes a nic, unless its VM has ended meanwhile.
 fn update_nic(host: &Host, vm: VmId, spec: &NicSpec) -> Result<(), NetdError> {
-    let _alone = ignore_poison(host.nic_change.lock());
+    let _alone = ignore_poison(host.nic_change.write());
     let is_needed = with_nics(&host.core(), vm).is_some();
     if is_needed { host.netd.ensure_nic(spec) } else { Ok(()) }
 }

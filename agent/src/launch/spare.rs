@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use blixard_util::descriptors::{self, IfFull};
 use blixard_vmm_api::snapshot::RestoreConfig;
-use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
+use blixard_vmm_api::spare::{FIRST_NUMBER, GO, READY, RUN};
 use blixard_vmm_api::{VmConfig, VmId};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
@@ -18,7 +18,6 @@ use super::{
 };
 use crate::jail::{FIRST_DESCRIPTOR, JailedProcess};
 use crate::process;
-use crate::shape::Shape;
 use crate::template_files::Template;
 
 /// How long a spare may take to prepare. This is generous, because spares have a low CPU weight.
@@ -44,13 +43,16 @@ pub struct SpareOrigin {
     pub bytes: u64,
     /// A SEQPACKET socket, for which `std` has no type.
     socket: UnixDatagram,
+    /// The process had ended when its guest was to run.
+    is_unreleased: bool,
 }
 
 impl SpareOrigin {
-    /// Whether the process has ended without reading its VM. The kernel then resets the socket
-    /// (`unix_release_sock` in net/unix/af_unix.c). Only the first call sees that.
+    /// Whether the process has ended without reading all messages, so that no guest has run. The kernel then
+    /// resets the socket (`unix_release_sock` in net/unix/af_unix.c). Only the first call sees that.
     pub fn has_missed_its_vm(&self) -> bool {
-        matches!(self.socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionReset)
+        self.is_unreleased
+            || matches!(self.socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionReset)
     }
 
     fn send(&self, vm: &Invocation) -> Result<(), LaunchError> {
@@ -65,29 +67,37 @@ impl SpareOrigin {
 }
 
 impl SpareVmm {
-    /// Starts a spare for a template, and waits until it is ready.
+    /// Starts a spare with this many vCPUs and MiB, and waits until it is ready.
     ///
     /// # Errors
     /// See [`LaunchError`]; no process is left then.
-    pub fn start(shape: &Shape, template: &Template, jail: &Jail<'_>) -> Result<Self, LaunchError> {
+    pub fn start(
+        (vcpus, memory_mib): (u8, u32),
+        template: Option<&Template>,
+        jail: &Jail<'_>,
+    ) -> Result<Self, LaunchError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
         let (ours, theirs) = pair.map_err(failed("create a socket"))?;
         let mut descriptors = vec![open_kvm()?, theirs];
-        descriptors.extend(template.open().map_err(failed("open the template"))?);
-        let file = template.working_set();
+        let files = template.map(Template::open).transpose().map_err(failed("open the template"))?;
+        let source = files.as_ref().map_or(&[][..], |_| &SNAPSHOT);
+        descriptors.extend(files.into_iter().flatten());
+        let file = template.and_then(Template::working_set);
         let working_set = file.as_ref().map(|_| WORKING_SET);
         descriptors.extend(file);
         let config = VmConfig {
             handover: Some(HANDOVER.into()),
             memory: memory(),
-            restore: Some(RestoreConfig { working_set: working_set.map(Into::into), ..restore(true) }),
-            descriptors: numbered(&[&["kvm", HANDOVER], &SNAPSHOT, working_set.as_slice()].concat()),
-            ..VmConfig::new(VmId::from_u128(0), shape.vcpus, shape.memory_mib, "kvm")
+            restore: template
+                .map(|_| RestoreConfig { working_set: working_set.map(Into::into), ..restore(true) }),
+            descriptors: numbered(&[&["kvm", HANDOVER], source, working_set.as_slice()].concat()),
+            ..VmConfig::new(VmId::from_u128(0), vcpus, memory_mib, "kvm")
         };
         // A spare has no file that can grow, so it needs no limit on file sizes until the handover.
         let process =
             Invocation::new(&config, descriptors, u64::MAX)?.start(jail, Lifetime::OutlivesAgent)?;
-        let mut spare = Self { process, origin: SpareOrigin { bytes: 0, socket: ours.into() } };
+        let mut spare =
+            Self { process, origin: SpareOrigin { bytes: 0, socket: ours.into(), is_unreleased: false } };
         match spare.wait_until_ready() {
             Ok(()) => {
                 spare.origin.bytes = process::anonymous_bytes(spare.process.pid).unwrap_or(0);
@@ -118,12 +128,25 @@ impl SpareVmm {
         }
     }
 
-    /// Lets the spare run a VM.
+    /// Lets the spare build a VM.
     ///
     /// # Errors
     /// See [`LaunchError::Open`]; the spare has received nothing then.
     pub fn hand_over(&self, vm: &Invocation) -> Result<(), LaunchError> {
         self.origin.send(vm)
+    }
+
+    /// Lets its guest run. If the process has ended, the agent notices that like the end of any VMM.
+    #[must_use]
+    pub fn release(mut self) -> Self {
+        if descriptors::send(self.origin.socket.as_fd(), &[IoSlice::new(GO)], &[], IfFull::Fail).is_err() {
+            self.origin.is_unreleased = true;
+            // It would wait for ever.
+            if let Err(error) = process::kill(&self.process.pidfd) {
+                tracing::warn!(%error, "cannot end a spare VMM");
+            }
+        }
+        self
     }
 
     /// Kills the process and waits for its end.
@@ -147,7 +170,7 @@ mod tests {
             pinned_bytes: 0,
             file_bytes_max: 4096,
         };
-        SpareOrigin { bytes: 0, socket }.send(&vm).unwrap();
+        SpareOrigin { bytes: 0, socket, is_unreleased: false }.send(&vm).unwrap();
         let mut text = [0; 16];
         let length = theirs.recv(&mut text).unwrap();
         assert_eq!(&text[..length], b"run\0\x10\0\0\0\0\0\0");

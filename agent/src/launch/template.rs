@@ -6,10 +6,10 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use blixard_vmm_api::config::{DiskConfig, MacAddr, NicConfig};
-use blixard_vmm_api::guest::{GuestConfig, NicAddresses, RESCUE_WORD, RootConfig};
+use blixard_vmm_api::guest::{Command, GuestConfig, NicAddresses, REST, RootConfig};
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::rate::RateLimit;
-use blixard_vmm_api::template::TEMPLATE_WORD;
+use blixard_vmm_api::template::{IMAGE_SERIAL, MODULES_SERIAL, MTU, TEMPLATE_WORD};
 use blixard_vmm_api::{VmConfig, VmId};
 
 use super::{
@@ -22,7 +22,6 @@ use crate::shape::Shape;
 
 /// Settings of the nics. They have no TAP, so nothing sees them. The addresses are reserved for documentation
 /// (RFC 5737, RFC 3849).
-const MTU: u16 = 1500;
 const ADDRESSES: [(IpAddr, u8); 2] = [
     (IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 24),
     (IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 2)), 64),
@@ -54,15 +53,18 @@ impl Guests<'_> {
     /// See [`LaunchError`]; no process is left then.
     pub fn boot(&self, kernel: [OwnedFd; 3], disks: Vec<OwnedFd>) -> Result<JailedProcess, LaunchError> {
         let [name, initramfs, init] = KERNEL;
-        let machine = self.machine(&KERNEL, TEMPLATE_WORD);
+        let mut machine = self.machine(&KERNEL);
+        // The driver keeps this as the permanent address. Linux takes zeros for none.
+        machine.nics.iter_mut().for_each(|nic| nic.mac = MacAddr([0; 6]));
         let cpu = self.shape.cpu();
         let (initramfs, init) = (Some(initramfs.into()), Some(init.into()));
         let config = VmConfig { kernel: name.into(), initramfs, init, cpu, ..machine };
         self.start(config, kernel.into(), disks, None)
     }
 
-    /// Starts a guest from the state and memory of the template, and tracks which pages it writes. Its first
-    /// two disks must have empty ext4 file systems. `working_set` is the result of an earlier trial.
+    /// Starts a guest from the state and memory of the template, and tracks which pages it writes. Its
+    /// second disk must have an empty ext4 file system, and so must its first unless that is the shape's image.
+    /// `working_set` is the result of an earlier trial.
     ///
     /// # Errors
     /// See [`LaunchError`]; no process is left then.
@@ -73,10 +75,10 @@ impl Guests<'_> {
         working_set: Option<OwnedFd>,
     ) -> Result<JailedProcess, LaunchError> {
         let root = RootConfig {
-            image_disk: disk_id(0),
-            image_fs: "ext4".into(),
-            volume_disk: Some(disk_id(1)),
-            modules_disk: self.shape.modules.map(|_| disk_id(self.shape.disks.len() - 1)),
+            image_disk: self.disk_id(0),
+            image_fs: self.shape.image.as_ref().map_or("ext4", |(_, kind)| kind).into(),
+            volume_disk: Some(self.disk_id(1)),
+            modules_disk: self.shape.modules.map(|_| MODULES_SERIAL.into()),
         };
         let nic = |index| NicAddresses {
             mac: mac(index),
@@ -92,7 +94,7 @@ impl Guests<'_> {
             nics: (0..).take(self.shape.nics).map(nic).collect(),
             resolvers: GATEWAYS.into(),
             name_options: NameOptions::default(),
-            workload: None,
+            workload: Some(Command { args: REST.map(String::from).into(), ..Command::default() }),
             health: None,
             stop_limit_ms: None,
             streams: None,
@@ -103,19 +105,29 @@ impl Guests<'_> {
             mounts: vec![],
             growing: None,
         };
-        // `TEMPLATE_WORD` gives the VMM the process name of a template. `RESCUE_WORD` makes init run a
-        // placeholder workload, because the image has no shell.
-        let machine = self.machine(&SNAPSHOT, &format!("{TEMPLATE_WORD} {RESCUE_WORD}"));
+        let machine = self.machine(&SNAPSHOT);
         let mut config =
             VmConfig { kernel: String::new(), guest: Some(guest), restore: Some(restore(true)), ..machine };
         config.memory.track_writes = true;
         self.start(config, files.into(), disks, working_set)
     }
 
-    /// A machine whose devices are in the same order as those of a VM.
-    fn machine(&self, source: &[&str], words: &str) -> VmConfig {
+    /// The id and serial number of a disk. By it, init knows the disks that it may read in the template.
+    fn disk_id(&self, number: usize) -> String {
+        match &self.shape.image {
+            Some((_, kind)) if number == 0 => format!("{IMAGE_SERIAL}{kind}"),
+            _ if self.shape.modules.is_some() && number + 1 == self.shape.disks.len() => {
+                MODULES_SERIAL.into()
+            }
+            _ => format!("disk-{number}"),
+        }
+    }
+
+    /// A machine whose devices are in the same order as those of a VM. In a trial, [`TEMPLATE_WORD`] gives the
+    /// VMM the process name of a template.
+    fn machine(&self, source: &[&str]) -> VmConfig {
         let shape = self.shape;
-        let ids: Vec<String> = (0..shape.disks.len()).map(disk_id).collect();
+        let ids: Vec<String> = (0..shape.disks.len()).map(|number| self.disk_id(number)).collect();
         let mut names = first_names(source);
         names.extend(ids.iter().map(String::as_str));
         let disk = |(id, read_only): (&String, &bool)| DiskConfig {
@@ -138,7 +150,7 @@ impl Guests<'_> {
         VmConfig {
             disks: ids.iter().zip(&shape.disks).map(disk).collect(),
             nics: (0..).take(shape.nics).map(nic).collect(),
-            ..machine(self.guest, shape.vcpus, shape.memory_mib, words, &names)
+            ..machine(self.guest, shape.vcpus, shape.memory_mib, TEMPLATE_WORD, &names)
         }
     }
 
@@ -155,8 +167,4 @@ impl Guests<'_> {
         let file_bytes_max = (u64::from(self.shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);
         Invocation::new(&config, descriptors, file_bytes_max)?.start(&self.jail, Lifetime::EndsWithThread)
     }
-}
-
-fn disk_id(number: usize) -> String {
-    format!("disk-{number}")
 }

@@ -26,10 +26,17 @@ pub(super) struct PlanFiles {
     /// The process of the node whose plan is stored. Only it may send changes.
     sender: Option<i32>,
     journal: Option<Journal>,
-    /// The files may have a plan that has not taken effect.
+    /// The files may have another plan than the one in effect.
     is_ahead: bool,
     /// The size of the last whole plan and of all changes since. The stored plan is not larger.
     sent_bytes: usize,
+}
+
+impl PlanFiles {
+    fn flush(&mut self) -> io::Result<()> {
+        self.journal = self.journal.take().map(Journal::flush).transpose()?;
+        Ok(())
+    }
 }
 
 fn not_published(error: io::Error) -> Problem {
@@ -79,6 +86,8 @@ impl Server {
         // The journal of an earlier process, or one whose last write has failed, may end in half a line.
         let is_settled = !files.is_ahead && (files.journal.is_some() || !plan_journal::exists(state));
         if is_settled && files.journal.is_none() && stored.as_deref() == Some(&plan) {
+            self.host.core().confirm_plan();
+            self.host.wake.notify_one();
             files.sender = Some(node);
             return Ok(());
         }
@@ -86,7 +95,7 @@ impl Server {
         let handover = stored.as_deref().filter(|_| is_settled).and_then(|stored| handover(stored, &plan));
         files.is_ahead = true;
         match &handover {
-            Some(change) => self.append(&mut files, change, &names),
+            Some(change) => self.append(&mut files, change, &names).and_then(|()| files.flush()),
             None => self.store_whole(&mut files, stored.as_deref(), &plan, &names),
         }
         .map_err(not_stored)?;
@@ -95,6 +104,7 @@ impl Server {
         let (generation, vms) = (plan.generation.0, plan.vms.len());
         let mut core = self.accept_copies(&plan);
         core.set_plan(plan);
+        core.confirm_plan();
         core.moves.plan_times = Some((received_at, Instant::now()));
         drop(core);
         self.host.wake.notify_one();
@@ -124,16 +134,25 @@ impl Server {
         drop(stored);
         self.trim_removals(&mut change.plan);
         self.prepare_for(&change.plan)?;
-        let names = self.host.core().leaving_after(&change);
+        let (names, only_starts) = {
+            let core = self.host.core();
+            (core.leaving_after(&change), core.only_starts(&change))
+        };
         files.is_ahead = true;
         self.append(&mut files, &change, &names).map_err(not_stored)?;
+        if !only_starts {
+            files.flush().map_err(not_stored)?;
+        }
         let terms = self.host.freezer.terms().after(&change);
         terms.publish_change(&self.host.config.run, &change).map_err(not_published)?;
-        files.is_ahead = false;
         let (generation, changed, dropped) =
             (change.plan.generation.0, change.plan.vms.len(), change.dropped.len());
         self.accept_copies(&change.plan).change_plan(change, terms, names);
         self.host.wake.notify_one();
+        if only_starts {
+            files.flush().map_err(not_stored)?;
+        }
+        files.is_ahead = false;
         files.sender = Some(node);
         tracing::info!(generation, changed, dropped, "plan stored");
         Ok(())

@@ -1,6 +1,7 @@
 //! Waits for the guest of a template or of its trial start, sends one request, and ends the VMM.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,8 @@ use crate::guest_text::printable;
 use crate::jail::JailedProcess;
 use crate::launch::{self, LaunchError};
 use crate::process;
-use crate::store::StoreError;
+use crate::shape::Shape;
+use crate::store::{Store, StoreError};
 use crate::vmm_call::{CallError, VmmCall};
 
 /// Why making a template, its trial start or a spare VMM has failed.
@@ -46,6 +48,21 @@ pub enum MakeError {
 
 pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> MakeError {
     move |source| MakeError::Io(operation, source)
+}
+
+/// Replaces the disks that all VMs of a shape have in common by their content.
+pub(super) fn with_content(
+    store: &Store,
+    shape: &Shape,
+    mut disks: Vec<OwnedFd>,
+) -> Result<Vec<OwnedFd>, MakeError> {
+    if let (Some((image, _)), Some(first)) = (&shape.image, disks.first_mut()) {
+        *first = store.open_blob(image)?;
+    }
+    if let (Some(modules), Some(last)) = (&shape.modules, disks.last_mut()) {
+        *last = store.open_blob(modules)?;
+    }
+    Ok(disks)
 }
 
 /// Waits until the guest of a VMM is ready, sends a request with `ask`, and ends the VMM. `limit` is the

@@ -12,7 +12,7 @@ use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::snapshot::SnapshotKind;
 use blixard_vmm_api::template::PLACEHOLDER_BYTES;
 
-use super::guest::{MakeError, failed, when_ready};
+use super::guest::{MakeError, failed, when_ready, with_content};
 use super::trial;
 use crate::cgroup::{CgroupTree, Limits};
 use crate::disk::Space;
@@ -110,7 +110,7 @@ fn boot_and_copy(host: &Host, guests: &Guests<'_>) -> Result<[File; 2], MakeErro
     let init = host.init.as_ref().map_err(|_| MakeError::Lacks("an init"))?;
     let init = init.open().map_err(failed("open the init"))?;
     let kernel = [host.store.open_blob(&shape.kernel)?, host.store.open_blob(&shape.initramfs)?, init];
-    let vmm = guests.boot(kernel, disks)?;
+    let vmm = guests.boot(kernel, with_content(&host.store, shape, disks)?)?;
     when_ready(&vmm, guests.folder, TIME_MAX, "take the snapshot", |call, deadline| {
         let passed = files.each_ref().map(AsFd::as_fd);
         match call.ask(&Request::Snapshot(SnapshotKind::Full), &passed, deadline)? {

@@ -1,8 +1,8 @@
 //! The trial starts of a new template. They find its working set: the pages that a start reads and writes.
 //!
 //! The VMM of a warm VM copies the written pages before the guest runs, and a spare VMM also maps all of them
-//! into the guest. The trial has only the kernel's modules and empty disks, so no user's data influences the
-//! working set.
+//! into the guest. The trial has only empty disks and the content of its shape, and runs no program of an
+//! image. So no VM influences the working set.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::snapshot::WORKING_SET_BYTES_MAX;
 
-use super::guest::{MakeError, failed, when_ready};
+use super::guest::{MakeError, failed, when_ready, with_content};
 use crate::disk::file::make_file_system;
 use crate::disk::new_file;
 use crate::launch::LaunchError;
@@ -42,10 +42,7 @@ pub fn add_working_set(store: &Store, guests: &Guests<'_>, template: &mut Templa
 
 /// Starts a guest from the template, and returns the working set as a sealed file.
 fn working_set(store: &Store, guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
-    let mut disks = disks(guests.folder, &guests.shape.disks)?;
-    if let (Some(modules), Some(last)) = (&guests.shape.modules, disks.last_mut()) {
-        *last = store.open_blob(modules)?;
-    }
+    let disks = with_content(store, guests.shape, disks(guests.folder, &guests.shape.disks)?)?;
     let path = guests.folder.join("working-set");
     let file = new_file(&path).map_err(failed("create the file for the working set"))?;
     let files = template.open().map_err(failed("open the template"))?;

@@ -1,4 +1,4 @@
-//! Warm starts that take over a spare VMM, and spare disks.
+//! Starts that take over a spare VMM, and spare disks.
 
 use std::time::{Duration, Instant};
 
@@ -28,9 +28,17 @@ fn with_spare(settings: &str) -> (Agent, i32) {
 
 /// Waits for the spare with this number, from 0, and returns its process id.
 fn spare(agent: &Agent, number: usize) -> i32 {
+    ready(agent, "spare VMM ready", number)
+}
+
+fn blank(agent: &Agent, number: usize) -> i32 {
+    ready(agent, "blank VMM ready", number)
+}
+
+fn ready(agent: &Agent, message: &str, number: usize) -> i32 {
     let pid = || {
         let log = whole_log(agent);
-        let line = log.lines().filter(|line| line.contains("spare VMM ready")).nth(number)?;
+        let line = log.lines().filter(|line| line.contains(message)).nth(number)?;
         line.split_once("pid")?.1.split(|c: char| !c.is_ascii_digit()).find_map(|word| word.parse().ok())
     };
     until("a spare VMM", || pid().is_some());
@@ -48,7 +56,7 @@ fn run(agent: &Agent, generation: u64, vms: &[VmPlan]) -> VmReport {
 }
 
 fn took_spare(report: &VmReport) -> bool {
-    report.steps.iter().any(|time| time.step == "spare")
+    ["template", "spare"].iter().all(|step| report.steps.iter().any(|time| time.step == *step))
 }
 
 pub fn of_one_project() {
@@ -144,13 +152,81 @@ pub fn last_user_id() {
     assert_own_users(&agent, 19);
 }
 
+pub fn blanks() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let of_project = |number: u128| VmPlan { project: format!("p{number}").into(), ..vm(number, "a") };
+    let mut vms = vec![of_project(1)];
+    let mut pids = vec![run(&agent, 1, &vms).vmm_pid.unwrap()];
+    for number in 0..2 {
+        pids.push(blank(&agent, number));
+        let files = std::fs::read_dir(format!("/proc/{}/fd", pids[number + 1])).unwrap().flatten();
+        let mut files = files.flat_map(|file| std::fs::read_link(file.path()));
+        assert_eq!(files.find(|file| file.starts_with(agent.path(""))), None, "it has a file of a VM");
+        vms.push(VmPlan { vcpus: 2, ..of_project(number as u128 + 2) });
+        assert_eq!(run(&agent, number as u64 + 2, &vms).vmm_pid, pids.last().copied());
+    }
+    assert_own_users(&agent, 3);
+    for kind in ["mnt", "pid", "net", "ipc", "uts", "cgroup"] {
+        let own = pids.iter().map(|pid| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).unwrap());
+        assert_eq!(own.collect::<std::collections::BTreeSet<_>>().len(), 3, "{kind}");
+    }
+
+    let killed = blank(&agent, 2);
+    kill(Pid::from_raw(killed), Signal::SIGSTOP).unwrap();
+    until("the stop of the spare", || line(killed, "status", "State:").contains("stopped"));
+    vms.push(vm(4, "d"));
+    agent.client.apply(plan(4, &vms)).unwrap();
+    agent.until_phase(vms[3].vm, Phase::Starting);
+    kill(Pid::from_raw(killed), Signal::SIGKILL).unwrap();
+    assert_eq!(run(&agent, 4, &vms).start, Start(1));
+    assert_eq!(console(&agent, &vms[3]), "d runs\n");
+
+    agent.restart();
+    vms.push(vm(5, "e"));
+    run(&agent, 5, &vms);
+    until("a spare disk", || std::fs::read_dir(agent.path("state/spares")).unwrap().count() > 0);
+    let unused = whole_log(&agent).rsplit_once("serving").unwrap().0.matches("blank VMM ready").count();
+    let unused = blank(&agent, unused);
+    agent.restart();
+    until_ended(unused);
+    assert_eq!(std::fs::read_dir(agent.path("state/spares")).unwrap().count(), 0);
+}
+
+pub fn memory() {
+    let meminfo = tempfile::NamedTempFile::new().unwrap();
+    let set_available = |mib: u32| {
+        let text = format!("MemTotal: {} kB\nMemAvailable: {:9} kB\n", 512 << 10, mib << 10);
+        std::os::unix::fs::FileExt::write_all_at(meminfo.as_file(), text.as_bytes(), 0).unwrap();
+    };
+    set_available(500);
+    let none = None::<&str>;
+    nix::mount::mount(Some(meminfo.path()), "/proc/meminfo", none, nix::mount::MsFlags::MS_BIND, none)
+        .unwrap();
+    let agent = Agent::new();
+    with_content(&agent);
+    let agent_spares = || {
+        let (log, vmms) = (whole_log(&agent), agent.vmms());
+        let pids = (0..log.matches("blank VMM ready").count()).map(|number| blank(&agent, number));
+        pids.filter(|pid| !vmms.contains(pid) && !line(*pid, "cmdline", "").is_empty()).count()
+    };
+    // Each start asks for a spare. None is made while processors are busy with starts.
+    let vms: Vec<_> = (1..=12).map(|number| vm(number, "a")).collect();
+    agent.client.apply(plan(1, &vms)).unwrap();
+    vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Running)));
+    // 2 % are 10 MiB, and a spare counts as more than 2 MiB.
+    agent.wait_for_log("ending spare VMMs");
+    until("the spares fit", || (1..=4).contains(&agent_spares()));
+    set_available(200);
+    until("the spares have made room for VMs", || agent_spares() == 0);
+}
+
 pub fn disks() {
     let agent = Agent::with_settings("templates = 0");
     with_content(&agent);
     let cpus = agent.until("a report", |_| true).capacity.cpus;
     let mut vms: Vec<_> = (1..=cpus).map(|number| vm(number.into(), "booting")).collect();
     let begin = Instant::now();
-    // Start them one at a time, because the agent keeps only four requests for spare disks.
     for (generation, last) in (1..).zip(0..vms.len()) {
         agent.client.apply(plan(generation, &vms[..=last])).unwrap();
         agent.until_phase(vms[last].vm, Phase::Starting);

@@ -100,6 +100,25 @@ pub fn used() {
     assert_eq!(agent.until_phase(warm.vm, Phase::Running).vmm_pid, running.vmm_pid);
 }
 
+pub fn of_an_image() {
+    let agent = Agent::with_settings("templates = 4\nspare_vmms = 0");
+    with_content(&agent);
+    warm_up(&agent);
+    let runs = |generation: u8, vm: VmPlan| {
+        agent.client.apply(plan(generation.into(), std::slice::from_ref(&vm))).unwrap();
+        agent.until_phase(vm.vm, Phase::Running);
+        console(&agent, &vm)
+    };
+    assert_eq!([2, 3].map(|number| runs(number, vm(number.into(), "a"))), ["a runs as template\n"; 2]);
+    until("the template", || whole_log(&agent).contains("template of an image made"));
+    assert_eq!(runs(4, vm(4, "a")), "a runs as template of image-erofs\n");
+    let plain = vm(5, "a");
+    assert_eq!(runs(5, VmPlan { image: plain.kernel, ..plain }), "a runs as template\n");
+    assert_eq!(runs(6, VmPlan { project: "other".into(), ..vm(6, "a") }), "a runs\n");
+    assert_eq!(runs(7, vm(7, "spoiled")), "spoiled runs\n");
+    assert_eq!(runs(8, vm(8, "a")), "a runs as template\n");
+}
+
 pub fn made_ahead() {
     let mut agent = with_templates(Agent::new());
     let with_kernel = |generation, of: &VmPlan, vms: &[VmPlan]| {

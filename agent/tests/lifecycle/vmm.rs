@@ -163,6 +163,9 @@ fn wait_for_vm(socket: &OwnedFd) -> VmConfig {
     let mut config = read_config(files.pop().unwrap_or_else(|| exit(0)));
     let most = u64::from_le_bytes(text[spare::RUN.len()..length].try_into().unwrap());
     setrlimit(Resource::RLIMIT_FSIZE, most, most).unwrap();
+    if receive(socket, &mut text).0 != spare::GO.len() {
+        exit(0);
+    }
     let numbers: BTreeMap<_, _> =
         (spare::FIRST_NUMBER..).zip(files.into_iter().map(OwnedFd::into_raw_fd)).collect();
     config.descriptors.values_mut().for_each(|number| *number = numbers[number]);
@@ -204,7 +207,9 @@ pub fn run(number: RawFd) -> ! {
         File::from(own(fd(&restore.snapshot.memory))).take(100).read_to_string(&mut text).unwrap();
         text.trim_end_matches('\0').to_owned()
     });
-    match MEMORY.get_or_init(|| memory.or_else(|| guest::receive(&config)).unwrap_or_else(|| name.clone())) {
+    let image = config.disks.first().filter(|disk| disk.id.starts_with("image-"));
+    let booted = || image.map_or(name.clone(), |disk| format!("{name} of {}", disk.id));
+    match MEMORY.get_or_init(|| memory.or_else(|| guest::receive(&config)).unwrap_or_else(booted)) {
         memory if continues => writeln!(log, "{memory} continues").unwrap(),
         memory if *memory == name => writeln!(log, "{name} runs").unwrap(),
         memory => writeln!(log, "{name} runs as {memory}").unwrap(),

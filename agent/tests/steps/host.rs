@@ -261,13 +261,17 @@ impl Host {
                     (self.half_volume, self.volume) = (false, self.volume.or(Some(new)));
                     self.volume_of = self.snapshot.filter(|_| fork);
                 });
-                part!(self.records.push(Record::Volume { vm, size_bytes: desired.volume_bytes }));
+                part!(self.records.push(Record::Volume {
+                    vm,
+                    size_bytes: desired.volume_bytes,
+                    spare: None
+                }));
             }
             Step::GrowVolume => {
                 assert!(!fork, "a fork begins with the disk of its snapshot");
                 let size_bytes = desired.volume_bytes;
                 part!(self.volume = self.volume.map(|volume| Volume { bytes: size_bytes, ..volume }));
-                part!(self.records.push(Record::Volume { vm, size_bytes }));
+                part!(self.records.push(Record::Volume { vm, size_bytes, spare: None }));
             }
             Step::MakeFolders => {
                 part!(self.sockets = true);
@@ -389,7 +393,7 @@ impl Host {
                     agent.storage = true;
                 });
                 let size_bytes = self.volume.unwrap().bytes;
-                part!(self.records.push(Record::Volume { vm, size_bytes }));
+                part!(self.records.push(Record::Volume { vm, size_bytes, spare: None }));
             }
             Step::RemoveFiles => {
                 part!((self.files, self.memory) = (false, None));

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::harness::{Case, Cluster, case, until};
+use crate::harness::{Case, Cluster, case};
 
 pub const ALL: &[Case] =
     &[case!(1, a_start_beside_1000_vms_costs_what_it_does_beside_10), case!(1, the_vmm_stays_small)];
@@ -40,19 +40,9 @@ fn the_vmm_stays_small(_: &Cluster) {
 
 fn count(c: &Cluster, command: &str) -> Counts {
     let revision = || c.get("/v1/projects/default/vms?limit=1")["revision"].as_u64().unwrap();
-    let pids = SERVICES.map(|service| c.pid(service, 1).unwrap().to_string());
     c.quietly("rm -rf calls; mkdir calls");
     let before = revision();
-    let attach = pids.join(",");
-    let strace =
-        c.spawn(format!("strace -y -ff -qq -s0 -b execve -e trace={TRACED} -o calls/of -p {attach}"));
-    let is_traced = |pid: &String| {
-        let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
-        threads
-            .filter_map(|it| fs::read_to_string(it.path().join("status")).ok())
-            .all(|it| !it.contains("TracerPid:\t0"))
-    };
-    until("strace has attached", || pids.iter().all(is_traced));
+    let strace = c.strace(&SERVICES, &format!("-ff -e trace={TRACED} -o calls/of"));
     assert!(c.quietly(command).is_good, "{command}");
     // The second plan of a start says that the VM has a disk now.
     std::thread::sleep(std::time::Duration::from_millis(300));

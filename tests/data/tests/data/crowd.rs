@@ -1,7 +1,7 @@
 //! The lease of a host with 4,000 VMs. The test needs the machine to itself.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -9,41 +9,12 @@ use nix::sys::signal::Signal;
 use nix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
-use crate::harness::{Case, Cluster, case, stays, until};
+use crate::harness::{Case, Cgroups, Cluster, case, stays, until};
 
 pub const ALL: &[Case] = &[case!(0, restarts_keep_the_lease_and_its_end_freezes_all_vms).long()];
 
 const VMS: usize = 4000;
 const RUN: &str = "blixard run -d --pull never --on-node-loss restart -m 32M --disk 16M img serve";
-
-/// The cgroups of host 1. They would outlive the namespaces of the test.
-struct Cgroups<'a>(&'a Cluster, PathBuf);
-
-impl<'a> Cgroups<'a> {
-    fn new(c: &'a Cluster) -> Self {
-        let root =
-            c.good("mkdir 1 cgroups; mount -t cgroup2 none cgroups; mktemp -d $PWD/cgroups/crowd-XXXXXX");
-        c.good(format!("ln -s {root} 1/cgroup"));
-        Self(c, root.into())
-    }
-
-    fn of_vms(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&self.1).unwrap().map(Result::unwrap);
-        entries.filter(|it| it.file_name().to_string_lossy().starts_with("vm-")).map(|it| it.path()).collect()
-    }
-}
-
-impl Drop for Cgroups<'_> {
-    fn drop(&mut self) {
-        if self.0.pid("agent", 1).is_some() {
-            self.0.kill("agent", 1);
-        }
-        self.0.quietly(
-            "echo 1 >1/cgroup/cgroup.kill; while grep -q 'populated 1' 1/cgroup/cgroup.events; do sleep 0.1; done
-            find $(readlink 1/cgroup) -depth -type d -delete",
-        );
-    }
-}
 
 fn boottime_ms() -> u64 {
     Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).unwrap()).as_millis().try_into().unwrap()

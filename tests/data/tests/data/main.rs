@@ -50,6 +50,7 @@ mod spread;
 mod stand_in;
 mod standby_cuts;
 mod standby_settings;
+mod starts;
 mod state_backups;
 mod storages;
 mod texts;
@@ -111,6 +112,7 @@ const ALL: &[&[Case]] = &[
     spread::ALL,
     standby_cuts::ALL,
     standby_settings::ALL,
+    starts::ALL,
     state_backups::ALL,
     verbs::ALL,
     texts::ALL,

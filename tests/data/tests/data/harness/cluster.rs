@@ -254,7 +254,14 @@ impl Cluster {
     }
 
     pub fn vmm_count(&self, host: u32) -> usize {
-        vmms(host).count()
+        // A new spare does not have its name yet.
+        let has_vm = |vmm: &Pid| {
+            let files = fs::read_dir(format!("/proc/{vmm}/fd")).into_iter().flatten().flatten();
+            files
+                .flat_map(|file| fs::read_link(file.path()))
+                .any(|file| file.to_string_lossy().contains("/console.log"))
+        };
+        vmms(host).filter(has_vm).count()
     }
 
     /// Stops guests and node in good order, as systemd does, and switches the host off.
@@ -271,8 +278,14 @@ impl Cluster {
     }
 
     pub fn power_on(&self, host: u32) {
+        self.power_on_without_node(host);
+        self.start("node", host);
+    }
+
+    pub fn power_on_without_node(&self, host: u32) {
         self.prepare_boot(host);
-        SERVICES.into_iter().for_each(|service| self.start(service, host));
+        self.start("netd", host);
+        self.start("agent", host);
     }
 
     fn prepare_boot(&self, host: u32) {
@@ -386,9 +399,10 @@ fn mounts_of(pid: Pid) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()
 }
 
-/// The VMMs of a host.
+/// The VMMs of a host, without spares.
 fn vmms(host: u32) -> impl Iterator<Item = Pid> {
     let uids = first_uid(host)..first_uid(host + 1);
     processes()
         .filter(move |pid| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| uids.contains(&it.uid())))
+        .filter(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|it| it != "blixard-spare\n"))
 }

@@ -1,5 +1,6 @@
 //! What all tests use: their declaration, their hosts, and a user's shell.
 
+mod cgroups;
 mod cluster;
 pub mod enclosure;
 // The crate of these two would make this program depend on the agent's API.
@@ -8,6 +9,7 @@ mod kernel;
 #[path = "../../../../src/patience.rs"]
 #[allow(unused_imports, reason = "its unit test is not built here")]
 mod patience;
+mod strace;
 mod user;
 
 use std::time::Duration;
@@ -15,6 +17,7 @@ use std::{env, thread};
 
 use libtest_mimic::Trial;
 
+pub use cgroups::Cgroups;
 pub use cluster::{CEPH_SCRIPTS, Cluster};
 use patience::Patience;
 pub use user::{User, host_in};

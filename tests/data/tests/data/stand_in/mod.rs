@@ -7,10 +7,11 @@ mod files;
 mod ledger;
 mod migration;
 mod processor;
+mod spare;
 mod standby;
 
 use std::fs::File;
-use std::io::{BufReader, Write};
+use std::io::Write;
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
@@ -38,7 +39,10 @@ struct Vm {
 }
 
 pub fn run(config: RawFd) -> ! {
-    let config = serde_json::from_reader(BufReader::new(File::from(own(config)))).unwrap();
+    let mut config = spare::read_config(config);
+    if let Some(socket) = &config.handover {
+        config = spare::wait_for_vm(&own(config.descriptors[socket]));
+    }
     let (cache, written, control, standby) = Default::default();
     let vm: &Vm = Box::leak(Box::new(Vm { config, cache, written, control, standby }));
     vm.track(vm.config.standby);
