@@ -174,6 +174,15 @@ impl Links {
         self.wait(self.handle.link().change(message).execute(), || format!("bring {name} up"))
     }
 
+    /// Switches an interface off, which removes its routes and neighbours.
+    ///
+    /// # Errors
+    /// See [`LinkError`].
+    pub fn down(&self, index: u32, name: &str) -> Result<(), LinkError> {
+        let message = LinkUnspec::new_with_ifindex(index).down().build();
+        self.wait(self.handle.link().change(message).execute(), || format!("bring {name} down"))
+    }
+
     /// Sets the largest packet of an interface, in bytes.
     ///
     /// # Errors

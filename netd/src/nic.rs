@@ -86,18 +86,26 @@ impl Node {
     /// # Errors
     /// The kernel's error.
     pub fn remove_nic(&self, id: &NicId) -> Result<(), ChangeError> {
+        self.release_nic(id).map(drop)
+    }
+
+    /// Like [`Self::remove_nic`], but TAPs that are switched off may stay until the result is dropped. The
+    /// kernel then waits some 15 ms for RCU, and other requests need not wait with it.
+    pub(crate) fn release_nic(&self, id: &NicId) -> Result<Vec<OwnedFd>, ChangeError> {
+        let mut taps = vec![];
         if *id == id.sibling(0) {
             for other in (1..).take(NICS_MAX - 1).map(|index| id.sibling(index)) {
                 let is_known = self.nics.borrow().contains_key(&other);
                 if is_known || self.known_tap(&other)?.is_some() {
-                    self.remove_one_nic(&other)?;
+                    taps.extend(self.remove_one_nic(&other)?);
                 }
             }
         }
-        self.remove_one_nic(id)
+        taps.extend(self.remove_one_nic(id)?);
+        Ok(taps)
     }
 
-    fn remove_one_nic(&self, id: &NicId) -> Result<(), ChangeError> {
+    fn remove_one_nic(&self, id: &NicId) -> Result<Option<OwnedFd>, ChangeError> {
         let link = self.known_tap(id)?;
         self.note_removal(id);
         // This must come first: after an interruption, the agent repeats the request only while the TAP
@@ -110,15 +118,19 @@ impl Node {
             self.redirect_datagrams(&before, &Ports::new())?;
         }
         self.filter.forget_arp(id);
+        let mut tap = None;
         if let Some(link) = link {
-            self.links.remove(link.index, &link.name)?;
+            tap = tap::open_to_remove(&link.name).filter(|_| self.links.down(link.index, &link.name).is_ok());
+            if tap.is_none() {
+                self.links.remove(link.index, &link.name)?;
+            }
             // A guest that still runs may have added entries meanwhile.
             self.filter.forget_arp(id);
         }
         // This must come last, because the guest may still run.
         self.set_outbound(id, &Default::default())?;
         self.nics.borrow_mut().remove(id);
-        Ok(())
+        Ok(tap)
     }
 
     /// The traffic counters of a nic.

@@ -62,13 +62,13 @@ pub fn set_address(tap: &impl AsFd, mac: [u8; 6]) -> Result<(), Errno> {
     unsafe { calls::siocsifhwaddr(tap.as_fd().as_raw_fd(), &raw const request) }.map(drop)
 }
 
-/// Keeps the TAP when it is closed (TUNSETPERSIST).
+/// Sets whether the TAP stays when it is closed (TUNSETPERSIST).
 ///
 /// # Errors
 /// The system's error.
-pub fn set_persistent(tap: &impl AsFd) -> Result<(), Errno> {
+pub fn set_persistent(tap: &impl AsFd, stays: bool) -> Result<(), Errno> {
     // SAFETY: the descriptor is open and the argument is a number, not an address.
-    unsafe { calls::tunsetpersist(tap.as_fd().as_raw_fd(), 1) }.map(drop)
+    unsafe { calls::tunsetpersist(tap.as_fd().as_raw_fd(), stays.into()) }.map(drop)
 }
 
 /// Lets only processes of this user, or with CAP_NET_ADMIN, open the TAP (TUNSETOWNER).

@@ -172,7 +172,7 @@ fn answer(
             None => Ok((Reply::Done, None)),
         },
         Request::Admit(admission) => locked(node, |node| node.admit(admission)).map(done),
-        Request::RemoveNic { id } => locked(node, |node| node.remove_nic(id)).map(done),
+        Request::RemoveNic { id } => locked(node, |node| node.release_nic(id)).map(drop).map(done),
         Request::Traffic { id } => Ok((Reply::Traffic(locked(node, |node| node.traffic(id))?), None)),
         Request::Route(update) => Ok((Reply::Routing(router.route(update.clone())?), None)),
         Request::ExportConnections { addresses } => {
