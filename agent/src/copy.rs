@@ -2,9 +2,11 @@
 //! that hold data.
 
 use std::fs::File;
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
+use std::sync::mpsc;
+use std::thread;
 
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek64};
@@ -12,6 +14,10 @@ use sha2::{Digest as _, Sha256};
 
 /// Bytes that are read or copied at once.
 const CHUNK: usize = 1 << 20;
+/// How many chunks are between reading and hashing.
+const BUFFERS: usize = 4;
+/// After so many bytes, the disk gets what was copied.
+const FLUSH_BYTES: u64 = 16 << 20;
 
 /// Shares the extents of `from` with `to` (`ioctl_ficlone(2)`). Returns false if the file system cannot; `to`
 /// may then have some of them. Nothing can write to `from` until all are shared.
@@ -191,37 +197,54 @@ fn copy_range(from: &File, to: &File, begin: i64, end: i64) -> io::Result<()> {
 ///
 /// # Errors
 /// An I/O error; `to` is then incomplete.
-pub fn hashed(from: &File, to: &mut File, length: u64) -> io::Result<Option<[u8; 32]>> {
+pub fn hashed(from: &File, to: &File, length: u64) -> io::Result<Option<[u8; 32]>> {
     let shared = reflink(from, to);
     if !shared {
         blank(to, length)?;
     } else if to.metadata()?.len() != length {
         return Ok(None);
     }
-    let mut hash = Sha256::new();
-    let mut buffer = vec![0; CHUNK];
-    let mut at = 0;
-    while at < length {
-        let want = usize::try_from(length - at).unwrap_or(CHUNK).min(CHUNK);
-        let Some(part) = buffer.get_mut(..want) else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let source = if shared { &*to } else { from };
-        let read = match source.read_at(part, at) {
-            Ok(0) => return Ok(None),
-            Ok(read) => read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => return Err(error),
-        };
-        let part = part.get(..read).unwrap_or_default();
-        hash.update(part);
-        // Zeros need not be written: `to` already reads as zeros.
-        if !shared && part.iter().any(|b| *b != 0) {
-            leave_blocks_of_root(to, read)?;
-            to.seek(SeekFrom::Start(at))?;
-            to.write_all(part)?;
-        }
-        at = at.saturating_add(u64::try_from(read).unwrap_or(0));
+    // Hashing takes as long as reading and writing, so another thread does it. The buffers go round.
+    let ((filled, to_hash), (hashed, free)) = (mpsc::channel::<Vec<u8>>(), mpsc::channel());
+    for _ in 0..BUFFERS {
+        hashed.send(Vec::new()).ok();
     }
-    Ok(Some(hash.finalize().into()))
+    let hash = move || {
+        let mut hash = Sha256::new();
+        for part in to_hash {
+            hash.update(&part);
+            hashed.send(part).ok();
+        }
+        hash.finalize().into()
+    };
+    thread::scope(|scope| {
+        let hashing = thread::Builder::new().name("sha256".into()).spawn_scoped(scope, hash)?;
+        for (at, mut part) in (0..length).step_by(CHUNK).zip(free) {
+            part.resize(usize::try_from(length - at).unwrap_or(CHUNK).min(CHUNK), 0);
+            match (if shared { to } else { from }).read_exact_at(&mut part, at) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+                other => other?,
+            }
+            // Zeros need not be written: `to` already reads as zeros.
+            if !shared && part.iter().any(|b| *b != 0) {
+                leave_blocks_of_root(to, part.len())?;
+                to.write_all_at(&part, at)?;
+            }
+            if !shared && at > 0 && at.is_multiple_of(FLUSH_BYTES) {
+                begin_flush(to);
+            }
+            filled.send(part).ok();
+        }
+        drop(filled);
+        hashing.join().map(Some).map_err(|_| io::Error::other("the thread that hashes has ended"))
+    })
+}
+
+/// Has the kernel begin to write a file, so that the disk works while more is copied. A later flush still
+/// reports the errors.
+fn begin_flush(file: &File) {
+    // SAFETY: the call takes only numbers, and the descriptor is open while it is borrowed.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
 #[cfg(test)]
@@ -254,7 +277,7 @@ mod tests {
         let pipe = File::from(OwnedFd::from(io::pipe().unwrap().0));
         assert!(sparse(&pipe, to.as_file(), 4).is_err());
         let write_only = File::options().write(true).open(&from).unwrap();
-        assert!(hashed(&write_only, file(b"").as_file_mut(), 4).is_err());
+        assert!(hashed(&write_only, file(b"").as_file(), 4).is_err());
     }
 
     #[test]
@@ -274,14 +297,25 @@ mod tests {
 
     #[test]
     fn what_a_failed_reflink_has_left_is_not_in_content_with_a_digest() {
-        let mut to = file(b"left");
-        hashed(file(&[0; 4]).as_file(), to.as_file_mut(), 4).unwrap().unwrap();
+        let to = file(b"left");
+        hashed(file(&[0; 4]).as_file(), to.as_file(), 4).unwrap().unwrap();
         assert_eq!(fs::read(&to).unwrap(), [0; 4]);
     }
 
     #[test]
+    fn content_of_many_chunks_keeps_its_order() {
+        let chunk = |number: u8| vec![number % 5; CHUNK];
+        let content = [(0..18).map(chunk).collect::<Vec<_>>().concat(), b"end".to_vec()].concat();
+        let (to, length) = (file(b""), to_u64(content.len()).unwrap());
+        let digest = hashed(file(&content).as_file(), to.as_file(), length).unwrap();
+        assert_eq!(digest, Some(Sha256::digest(&content).into()));
+        assert!(fs::read(&to).unwrap() == content);
+        assert_eq!(hashed(to.as_file(), file(b"").as_file(), length + 1).unwrap(), None);
+    }
+
+    #[test]
     fn a_file_that_is_shorter_than_announced_has_no_digest() {
-        let digest = |length| hashed(file(b"data").as_file(), file(b"").as_file_mut(), length).unwrap();
+        let digest = |length| hashed(file(b"data").as_file(), file(b"").as_file(), length).unwrap();
         let whole: [u8; 32] = Sha256::digest(b"data").into();
         assert_eq!((digest(4), digest(5)), (Some(whole), None));
     }

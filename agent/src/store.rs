@@ -175,7 +175,7 @@ impl Store {
     fn copy(&self, blob: &BlobRef, from: &File, path: &Path) -> Result<(), StoreError> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(0o600);
-        let mut to = options.open(path).map_err(failed("create a file for the content"))?;
+        let to = options.open(path).map_err(failed("create a file for the content"))?;
         // Extents that are shared with the node's file take no room.
         if !copy::reflink(from, &to) {
             let free = self.free_bytes().map_err(failed("get the free space for content"))?;
@@ -183,7 +183,7 @@ impl Store {
                 return Err(StoreError::NoSpace { size: blob.size_bytes, free });
             }
         }
-        let found = copy::hashed(from, &mut to, blob.size_bytes).map_err(failed("copy the content"))?;
+        let found = copy::hashed(from, &to, blob.size_bytes).map_err(failed("copy the content"))?;
         if found.map(Digest::from_bytes) != Some(blob.digest) {
             return Err(StoreError::Digest { announced: blob.digest });
         }
