@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Api, Failure};
 use crate::scheduler::{Explanation, Reason};
+use crate::watch;
 
 /// Longest wait for nodes that have not reported their capacity.
 const REPORT_MAX: Duration = Duration::from_secs(3);
