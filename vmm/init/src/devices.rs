@@ -135,6 +135,11 @@ pub fn nic(sys: &Path, mac: MacAddr) -> Option<i32> {
     attribute(&net.join(found.0).join("ifindex"))?.parse().ok()
 }
 
+/// The interface index of the nic with this folder in sysfs.
+pub fn interface_of(device: &Path) -> Option<i32> {
+    entries(&device.join("net"), "ifindex").first()?.1.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

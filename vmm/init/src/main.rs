@@ -2,6 +2,7 @@
 //! a file of its own.
 //!
 //! * [`template`]: waits in a template until it becomes a VM; [`cmdline`]: words of the command line for init
+//! * [`read_ahead`]: what a template reads for its VMs
 //! * [`modules`], [`root`], [`volumes`], [`devices`]: kernel modules, disks, mounts
 //! * [`mounts`], [`grow`]: further disks; file systems that grow with their disks
 //! * [`stack`]: volumes, copies, tmpfs and secrets at their paths
@@ -58,6 +59,7 @@ mod open_folder;
 mod power;
 mod probe;
 mod process;
+mod read_ahead;
 mod root;
 mod root_files;
 mod saved;

@@ -99,6 +99,20 @@ impl Nics {
     }
 }
 
+/// Gives each of these interfaces the hardware address of the nic at its position.
+///
+/// # Errors
+/// The first address that is refused.
+pub fn set_hardware_addresses(interfaces: &[i32], nics: &[NicAddresses]) -> Result<(), NetworkError> {
+    let mut settings = Settings::open()?;
+    interfaces.iter().zip(nics).try_for_each(|(index, NicAddresses { mac, .. })| {
+        settings.ask(
+            || format!("cannot set the hardware address {mac}"),
+            &Message::hardware_address(*index, *mac),
+        )
+    })
+}
+
 /// A netlink socket whose errors name the setting that was refused.
 struct Settings(Netlink);
 

@@ -205,9 +205,7 @@ pub fn enter(
     disks: &mut Disks,
 ) -> Result<Option<MountedDisk>, RootError> {
     let mut find = |serial: &str| find_disk(serial, disks);
-    // A journal cannot be replayed on a shared read-only disk.
-    let options = if config.image_fs == "ext4" { "noload" } else { "" };
-    mount_on(&find(&config.image_disk)?, &config.image_fs, IMAGE, MsFlags::MS_RDONLY, options)?;
+    mount_image(&find(&config.image_disk)?, &config.image_fs, IMAGE)?;
     let disk = config.volume_disk.as_deref().map(find).transpose()?;
     match &disk {
         Some(disk) => mount_on(disk, "ext4", VOLUME, MsFlags::empty(), options_for(Path::new(disk)))?,
@@ -238,6 +236,25 @@ pub fn enter(
     Ok(disk.map(|disk| MountedDisk::new(volume, Path::new(&disk))))
 }
 
+/// Mounts a disk with an image that has this kind of file system.
+///
+/// # Errors
+/// It has another one.
+pub fn mount_image(disk: &str, kind: &str, target: &str) -> Result<(), RootError> {
+    // A journal cannot be replayed on a shared read-only disk.
+    mount_on(disk, kind, target, MsFlags::MS_RDONLY, if kind == "ext4" { "noload" } else { "" })
+}
+
+/// Mounts the disk with the kernel's modules.
+///
+/// # Errors
+/// It has no known file system.
+pub fn mount_modules(disk: &str, target: &str) -> Result<(), RootError> {
+    let safe = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    // The node has made it as ext4 for a kernel without EROFS.
+    mount_on(disk, "erofs", target, safe, "").or_else(|_| mount_on(disk, "ext4", target, safe, "noload"))
+}
+
 /// The device node of the disk with this serial number. Waits for the kernel to find it.
 ///
 /// # Errors
@@ -252,12 +269,7 @@ pub fn find_disk(serial: &str, disks: &mut Disks) -> Result<String, RootError> {
 fn add_modules(serial: &str, disks: &mut Disks) -> Result<(), RootError> {
     let folder = modprobe::folder().map_err(RootError::Modules)?;
     if !std::fs::read_dir(&folder).is_ok_and(|mut files| files.next().is_some()) {
-        let safe = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        let (disk, folder) = (find_disk(serial, disks)?, folder.to_string_lossy());
-        // The node has made it as ext4 for a kernel without EROFS.
-        if mount_on(&disk, "erofs", &folder, safe, "").is_err() {
-            mount_on(&disk, "ext4", &folder, safe, "noload")?;
-        }
+        mount_modules(&find_disk(serial, disks)?, &folder.to_string_lossy())?;
     }
     modprobe::answer_kernel().map_err(RootError::Modules)?;
     modprobe::make_nodes(&folder, Path::new("/dev"))

@@ -11,12 +11,14 @@ use std::path::Path;
 
 use blixard_vmm_api::config::ConfigError;
 use blixard_vmm_api::guest::GuestConfig;
-use blixard_vmm_api::template::{Assignment, PLACEHOLDER_BYTES, TEMPLATE_WORD};
+use blixard_vmm_api::process_1::needs_process_1;
+use blixard_vmm_api::template::{Assignment, MTU, PLACEHOLDER_BYTES, TEMPLATE_WORD};
 
-use crate::devices::{self, Announcements};
+use crate::devices::{self, Announcements, Disks};
 use crate::identity::CurrentIdentity;
 use crate::link::Link;
-use crate::{cmdline, modules, root};
+use crate::network::{self, NetworkError};
+use crate::{cmdline, modules, read_ahead, root};
 
 /// The driver of nics in sysfs.
 const NIC_DRIVER: &str = "/sys/bus/virtio/drivers/virtio_net";
@@ -29,6 +31,9 @@ pub enum TemplateError {
     /// The kernel refuses to take a nic from its driver, or to give it back.
     #[error("cannot {0} the driver of a nic")]
     Driver(&'static str, #[source] io::Error),
+    /// A nic does not accept its hardware address.
+    #[error(transparent)]
+    Nic(#[from] NetworkError),
     /// The assignment is not valid JSON.
     #[error("cannot read the assignment")]
     Unreadable(#[from] serde_json::Error),
@@ -52,10 +57,10 @@ pub fn wait(
     identity: &CurrentIdentity,
     announcements: &Announcements,
 ) -> Result<GuestConfig, TemplateError> {
-    // The driver reads the permanent hardware address, the largest MTU and the offloads only when it is
-    // bound.
     let nics = bound_nics();
-    tell_driver("unbind", &nics)?;
+    let interfaces: Vec<i32> =
+        nics.iter().filter_map(|nic| devices::interface_of(&Path::new(NIC_DRIVER).join(nic))).collect();
+    read_ahead::disks(&mut Disks::new(Path::new("/sys"), announcements));
     // Otherwise each VM would free these files when it switches to its root.
     let _kept = std::fs::remove_dir_all(modules::FOLDER);
 
@@ -65,22 +70,37 @@ pub fn wait(
         return Err(TemplateError::NotReseeded);
     }
     discard_buffered_entropy();
-    tell_driver("bind", &nics)?;
     let noticed = || (!devices::any_has_size(Path::new("/sys"), PLACEHOLDER_BYTES)).then_some(());
     announcements.wait_for(root::DISK_LIMIT, noticed).ok_or(TemplateError::Disks)?;
 
     let assignment: Assignment = serde_json::from_slice(&link.await_assignment())?;
     assignment.guest.validate()?;
     cmdline::assign(assignment.cmdline);
-    Ok(assignment.guest)
+    let config = assignment.guest;
+    if needs_new_driver(&config) || interfaces.len() != config.nics.len() {
+        tell_driver("unbind", &nics).and_then(|()| tell_driver("bind", &nics))?;
+    } else {
+        network::set_hardware_addresses(&interfaces, &config.nics)?;
+    }
+    Ok(config)
 }
 
-/// In the trial start of a template, writes as much memory as a small workload needs to begin. The host then
+/// The driver reads the permanent hardware address and the largest MTU only when it is bound. The network
+/// services of whole systems find their nics by that address.
+fn needs_new_driver(config: &GuestConfig) -> bool {
+    let is_system = config.workload.as_ref().is_some_and(|workload| needs_process_1(&workload.args));
+    is_system || config.nics.iter().any(|nic| nic.mtu > MTU)
+}
+
+/// In the trial start of a template, uses the memory that a small workload needs to begin. The host then
 /// prepares those pages too. The caller keeps the result, so that later allocations get other pages.
 pub fn simulate_workload() -> Vec<Vec<u8>> {
+    if !cmdline::has(TEMPLATE_WORD) {
+        return vec![];
+    }
+    read_ahead::common_files();
     // Small pieces, because the page cache of a workload's programs does not come from huge pages either.
-    let pieces = if cmdline::has(TEMPLATE_WORD) { WORKLOAD_BYTES >> 16 } else { 0 };
-    std::hint::black_box((0..pieces).map(|_| vec![1; 1 << 16]).collect())
+    std::hint::black_box((0..WORKLOAD_BYTES >> 16).map(|_| vec![1; 1 << 16]).collect())
 }
 
 /// The driver of the entropy device keeps up to 64 bytes, which all copies of the template have.

@@ -99,7 +99,7 @@ pub fn mount_all(disk: &File, declared: &[String], stack: &Stack) -> Result<Vec<
 
 /// The folders of container engines that the root has or may get. One that does not exist yet counts if its
 /// program is there or can be installed, so users of other images see no new folder.
-fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
+pub fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
     let below = move |path: &str| root.join(path.trim_start_matches('/'));
     let folders: BTreeSet<PathBuf> =
         PATH_DEFAULT.split(':').filter_map(|folder| below(folder).canonicalize().ok()).collect();
