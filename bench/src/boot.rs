@@ -23,8 +23,10 @@ const WARM: &str = "--cold=false";
 /// Begins the names of the rows of warm starts.
 const WARM_ROW: &str = "warm: ";
 const FIRST_OUTPUT: &str = "run → first output";
-/// Most VMs that are started before one has to start warm.
-const WARM_UP_MAX: u32 = 10;
+/// The step of a VM that starts from the template of its image.
+const IMAGE_STEP: &str = "image-template";
+/// Most VMs that are started before the measurement.
+const WARM_UP_MAX: u32 = 40;
 
 /// Options of `boot`.
 #[derive(Debug, Args)]
@@ -94,18 +96,21 @@ pub fn run(options: &Options) -> Result<Table, BootError> {
     let mut table = Table::new(&format!("boot: image {}, {}, 1 vCPU", options.image, options.memory));
     warm_up(options)?;
     let pause = || std::thread::sleep(Duration::from_secs(options.pause));
-    let mut spares = 0;
+    let (mut spares, mut of_image) = (0, 0);
     for _ in 0..options.runs {
         for (prefix, how) in [("", COLD), (WARM_ROW, WARM)] {
             pause();
             let (begin, end, timing) = until_ready(options, how)?;
             add(&mut table, prefix, begin, end, &timing);
             spares += u32::from(has_step(&timing, "spare"));
+            of_image += u32::from(has_step(&timing, IMAGE_STEP));
             pause();
             table.add(&format!("{prefix}{FIRST_OUTPUT}"), first_output_ms(options, how)?);
         }
     }
-    table.add_to_title(&format!("{spares} of {} warm starts took a spare VMM", options.runs));
+    let (runs, all) = (options.runs, 2 * options.runs);
+    table.add_to_title(&format!("{spares} of {all} starts took a spare VMM"));
+    table.add_to_title(&format!("{of_image} of {runs} warm ones had the template of their image"));
     for row in ["whole", FIRST_OUTPUT] {
         if let (Some(cold), Some(warm)) = (table.median(row), table.median(&format!("{WARM_ROW}{row}"))) {
             say(&format!("{row}, warm to cold: {:.2}", warm / cold));
@@ -143,15 +148,19 @@ fn has_step(timing: &Value, wanted: &str) -> bool {
     steps.any(|step| step.get(0).is_some_and(|name| name == wanted))
 }
 
-/// Starts VMs until one starts warm. That also fills the caches.
+/// Starts VMs until one has the template of its image. That also fills the caches. On a host without room for
+/// that template, VMs must at least start warm.
 fn warm_up(options: &Options) -> Result<(), BootError> {
+    let mut is_warm = false;
     for _ in 0..WARM_UP_MAX {
         let (_, _, timing) = until_ready(options, WARM)?;
-        if has_step(&timing, "template") {
-            return Ok(());
+        is_warm = has_step(&timing, "template");
+        if has_step(&timing, IMAGE_STEP) {
+            break;
         }
+        std::thread::sleep(Duration::from_secs(options.pause));
     }
-    Err(BootError::NeverWarm)
+    is_warm.then_some(()).ok_or(BootError::NeverWarm)
 }
 
 /// Milliseconds from the start of `blixard run` until it prints the first byte of a workload.

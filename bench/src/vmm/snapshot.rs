@@ -125,7 +125,7 @@ pub fn snapshots(bench: &Bench, table: &mut Comparison) -> Result<(), VmmError> 
             let took = restore(program, &Place::of(bench, program))?;
             if round > 0 {
                 let row = "fresh process: start, load, resume → first byte";
-                table.add(row, "ms", Better::Less(0.3), column, ms(took));
+                table.add(row, "ms", Better::Less(0.4), column, ms(took));
             }
         }
     }

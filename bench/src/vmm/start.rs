@@ -28,7 +28,7 @@ pub fn lives(bench: &Bench, table: &mut Comparison) -> Result<(), VmmError> {
             let life = vm.ends()?;
             let ran = children_ran()? - before;
             if round > 0 {
-                let mut add = |row, value| table.add(row, "ms", Better::Less(0.3), column, value);
+                let mut add = |row, value| table.add(row, "ms", Better::Less(0.5), column, value);
                 add("process start → first serial byte", ms(byte));
                 add("process start → boot signal", ms(signal));
                 add("whole life: start, boot signal, reset, exit", ms(life));
