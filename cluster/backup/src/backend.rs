@@ -1,12 +1,12 @@
 //! Gives rustic_core access to a [`Store`].
 //!
-//! rustic_core only logs many errors, and then saves a snapshot that lacks files. So this backend remembers
-//! the first failure, changes nothing after it, and holds snapshots back until the caller has checked them.
+//! rustic_core only logs many errors. So this backend remembers the first failure, and changes nothing after
+//! it.
 //!
 //! Packs are written in the background. Every other change waits for them, so that no index names a pack
 //! that has failed, and no pack is deleted before its replacement is stored.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use blixard_util::locks::ignore_poison;
@@ -81,7 +81,8 @@ pub struct Backend {
     config: Option<Bytes>,
     /// Damaged files, which are left out of lists.
     hidden: OnceLock<BTreeSet<Id>>,
-    snapshot: Mutex<Option<(Id, Vec<Bytes>)>>,
+    /// The files of the index that were read once. The survey reads them all, and then rustic_core does.
+    index_files: Mutex<BTreeMap<Id, Bytes>>,
     packs_read: Mutex<BTreeSet<Id>>,
 }
 
@@ -93,7 +94,7 @@ impl Backend {
             uploads: Uploads::default(),
             config,
             hidden: OnceLock::new(),
-            snapshot: Mutex::default(),
+            index_files: Mutex::default(),
             packs_read: Mutex::default(),
         }
     }
@@ -105,11 +106,6 @@ impl Backend {
     /// The packs from which rustic_core has read since the last call. Its errors do not name a damaged one.
     pub fn take_packs_read(&self) -> BTreeSet<Id> {
         std::mem::take(&mut *ignore_poison(self.packs_read.lock()))
-    }
-
-    /// Records a failure, unless there is an earlier one.
-    pub fn fail(&self, error: Error) {
-        self.guard.fail(error);
     }
 
     /// Returns the first failure so far.
@@ -129,7 +125,8 @@ impl Backend {
         self.settle().and_then(|()| self.guard.confirm())
     }
 
-    fn begin_upload(&self, name: String, parts: Vec<Bytes>) -> Result<(), Error> {
+    /// Writes a pack in the background.
+    pub fn begin_upload(&self, name: String, parts: Vec<Bytes>) -> Result<(), Error> {
         self.check()?;
         let (store, guard) = (self.store.clone(), Arc::clone(&self.guard));
         self.uploads.begin(move || {
@@ -139,20 +136,23 @@ impl Backend {
         })
     }
 
-    /// Writes the snapshot that was held back.
-    pub fn commit(&self) -> Result<(), Error> {
+    /// Writes a snapshot or a file of the index, once all packs are stored. Returns its id.
+    pub fn add_file(&self, kind: FileType, sealed: Vec<u8>) -> Result<Id, Error> {
         self.confirm()?;
-        let held = ignore_poison(self.snapshot.lock()).take();
-        let (id, parts) = held.ok_or_else(|| Error::Invalid("the backup has no snapshot".into()))?;
-        let name = path(FileType::Snapshot, &id);
+        let id = digest(&sealed);
+        let name = path(kind, &id);
         // The lock can be lost while a slow write is under way.
-        let written = self.store.write(&name, parts).and_then(|()| self.confirm());
-        written.inspect_err(|_| drop(self.store.delete(&name)))
+        let written = self.store.write(&name, vec![sealed.into()]).and_then(|()| self.confirm());
+        // Another backup may rely on a file of the index already.
+        if written.is_err() && kind == FileType::Snapshot {
+            self.store.delete(&name).ok();
+        }
+        written.map(|()| id)
     }
 
     fn noted<T>(&self, result: Result<T, Error>) -> RusticResult<T> {
         result.map_err(|error| {
-            self.fail(error.clone());
+            self.guard.fail(error.clone());
             RusticError::from(ErrorKind::Backend, error)
         })
     }
@@ -181,9 +181,17 @@ impl ReadBackend for Backend {
             return Ok(config.clone());
         }
         let name = path(kind, id);
+        let read = || self.noted(self.store.read(&name));
+        if kind != FileType::Index {
+            return read()?.ok_or_else(|| missing(&name));
+        }
+        if let Some(content) = ignore_poison(self.index_files.lock()).remove(id) {
+            return Ok(content);
+        }
         // restic also refuses a file of the index that has the content of another one.
-        let is_intact = |content: &Bytes| kind != FileType::Index || digest(content) == *id;
-        self.noted(self.store.read(&name))?.filter(is_intact).ok_or_else(|| missing(&name))
+        let content = read()?.filter(|content| digest(content) == *id).ok_or_else(|| missing(&name))?;
+        ignore_poison(self.index_files.lock()).insert(*id, content.clone());
+        Ok(content)
     }
 
     fn read_partial(
@@ -209,10 +217,6 @@ impl WriteBackend for Backend {
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
         let (name, parts) = (path(kind, id), content.into_vec());
         match kind {
-            FileType::Snapshot => {
-                *ignore_poison(self.snapshot.lock()) = Some((*id, parts));
-                Ok(())
-            }
             FileType::Pack => self.noted(self.begin_upload(name, parts)),
             _ => self.noted(self.confirm().and_then(|()| self.store.write(&name, parts))),
         }

@@ -1,7 +1,6 @@
 //! The files of a backup, and how they are read back. `README.md` shows them.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 
 use rustic_core::TreeId;
 use rustic_core::repofile::{Node, SnapshotFile, Tree};
@@ -14,24 +13,24 @@ pub const SEGMENT_BYTES: u64 = 4 << 20;
 /// The size of a blob. Disks do not shift their content, so a fixed size finds the duplicates.
 pub const CHUNK_BYTES: u32 = 1 << 20;
 /// How many segments share a folder.
-const GROUP: u64 = 256;
+pub const GROUP: u64 = 256;
 
 /// The tag of all snapshots with this layout.
 pub const TAG: &str = "blixard-1";
 pub const DESCRIPTION: &str = "description.json";
-const DISKS: &str = "disks";
+pub const DISKS: &str = "disks";
 /// The file with the number of stored segments. It tells a lost segment from one that contains only zeros.
 pub const COUNT: &str = "segments";
 /// The file with the size of the disk in bytes.
 pub const SIZE: &str = "size";
 
-pub fn disk_path(name: &str) -> PathBuf {
-    Path::new(DISKS).join(name)
+/// The numbers have a fixed width, because restic needs the names in order.
+pub fn group_name(number: u64) -> String {
+    format!("{number:08}")
 }
 
-/// The numbers have a fixed width, because restic needs the names in order.
-pub fn segment_path(disk: &str, number: u64) -> PathBuf {
-    disk_path(disk).join(format!("{:08}/{number:010}", number / GROUP))
+pub fn segment_name(number: u64) -> String {
+    format!("{number:010}")
 }
 
 /// The bytes of some segments in a disk of this size.

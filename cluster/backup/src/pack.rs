@@ -1,26 +1,34 @@
-//! The headers of packs, as the section "Pack Format" of restic's design document defines them. Pure.
+//! Packs and their headers, as the section "Pack Format" of restic's design document defines them. Pure.
 
 use std::num::NonZeroU32;
 use std::ops::Range;
 
 use rustic_core::Id;
 use rustic_core::repofile::{BlobType, IndexBlob};
+use serde::Serialize;
 
 use crate::Error;
-use crate::cipher::{Cipher, sha256};
+use crate::cipher::Cipher;
 
+/// A pack is written once it has this size. Several are in memory at once.
+pub const PACK_BYTES: u32 = 16 << 20;
+/// That size with the last blob and the header.
+const ROOM_BYTES: usize = PACK_BYTES as usize + (2 << 20);
 /// A pack ends with the length of its header, in so many bytes.
 pub const END_BYTES: u64 = 4;
 /// The bits in the first byte of an entry.
 const TREE: u8 = 1;
 const COMPRESSED: u8 = 2;
 
-/// A blob, and its place in a pack.
+/// A blob, and its place in a pack. The index has it in this form.
+#[derive(Serialize)]
 pub struct Blob {
     pub id: Id,
-    is_tree: bool,
+    #[serde(rename = "type")]
+    kind: BlobType,
     offset: u32,
     length: u32,
+    #[serde(rename = "uncompressed_length", skip_serializing_if = "Option::is_none")]
     uncompressed: Option<NonZeroU32>,
 }
 
@@ -28,7 +36,7 @@ impl From<IndexBlob> for Blob {
     fn from(IndexBlob { id, tpe, location }: IndexBlob) -> Self {
         Self {
             id: *id,
-            is_tree: tpe == BlobType::Tree,
+            kind: tpe,
             offset: location.offset,
             length: location.length,
             uncompressed: location.uncompressed_length,
@@ -55,7 +63,8 @@ pub fn open_header(cipher: &Cipher, sealed: &[u8], start: u64) -> Option<Vec<Blo
         let length = u32::from_le_bytes(take(&mut rest)?);
         let plain_bytes = if kind & COMPRESSED == 0 { 0 } else { u32::from_le_bytes(take(&mut rest)?) };
         let (id, uncompressed) = (Id::new(take(&mut rest)?), NonZeroU32::new(plain_bytes));
-        blobs.push(Blob { id, is_tree: kind & TREE != 0, offset, length, uncompressed });
+        let kind = if kind & TREE == 0 { BlobType::Data } else { BlobType::Tree };
+        blobs.push(Blob { id, kind, offset, length, uncompressed });
         offset = offset.checked_add(length)?;
     }
     (u64::from(offset) == start).then_some(blobs)
@@ -69,23 +78,74 @@ pub fn blobs_in(cipher: &Cipher, pack: &[u8]) -> Option<Vec<Blob>> {
 
 /// A pack with those of these blobs of another one that are intact, if there are any.
 pub fn repack(cipher: &Cipher, old: &[u8], blobs: &[Blob]) -> Result<Option<Vec<u8>>, Error> {
-    let (mut pack, mut header) = (Vec::new(), Vec::new());
-    for Blob { id, is_tree, offset, length, uncompressed } in blobs {
+    let mut pack = NewPack::default();
+    for Blob { id, kind, offset, length, uncompressed } in blobs {
         let sealed = old.get(*offset as usize..).and_then(|rest| rest.get(..*length as usize));
-        let plain = sealed.and_then(|sealed| cipher.open_blob(sealed, id, *uncompressed));
-        let Some((sealed, plain)) = sealed.zip(plain) else { continue };
-        pack.extend_from_slice(sealed);
-        header.push(TREE * u8::from(*is_tree) + COMPRESSED * u8::from(uncompressed.is_some()));
-        header.extend(length.to_le_bytes());
-        header.extend(uncompressed.iter().flat_map(|bytes| bytes.get().to_le_bytes()));
-        header.extend(sha256(&plain));
+        if let Some(sealed) = sealed.filter(|sealed| cipher.open_blob(sealed, id, *uncompressed).is_some()) {
+            pack.add(*id, *kind, sealed, *uncompressed)?;
+        }
     }
-    if pack.is_empty() {
-        return Ok(None);
+    Ok(pack.finish(cipher)?.map(|(content, _)| content))
+}
+
+/// A pack that is being filled.
+#[derive(Default)]
+pub struct NewPack {
+    content: Vec<u8>,
+    blobs: Vec<Blob>,
+}
+
+impl NewPack {
+    pub fn bytes(&self) -> usize {
+        self.content.len()
     }
-    let header = cipher.seal(&header)?;
-    let length =
-        u32::try_from(header.len()).map_err(|_| Error::Damaged("a pack has too many blobs".into()))?;
-    pack.extend(header.into_iter().chain(length.to_le_bytes()));
-    Ok(Some(pack))
+
+    pub fn count(&self) -> usize {
+        self.blobs.len()
+    }
+
+    pub fn add(
+        &mut self,
+        id: Id,
+        kind: BlobType,
+        sealed: &[u8],
+        uncompressed: Option<NonZeroU32>,
+    ) -> Result<(), Error> {
+        let (offset, length) = (short(self.content.len())?, short(sealed.len())?);
+        self.blobs.push(Blob { id, kind, offset, length, uncompressed });
+        // Growing would copy the content. Memory that is never written costs nothing.
+        self.content.reserve_exact(ROOM_BYTES.saturating_sub(self.content.len()));
+        self.content.extend_from_slice(sealed);
+        Ok(())
+    }
+
+    /// The content with its header, and the blobs. `None` if there are none.
+    pub fn finish(self, cipher: &Cipher) -> Result<Option<(Vec<u8>, Vec<Blob>)>, Error> {
+        let (Self { mut content, blobs }, mut header) = (self, Vec::new());
+        if blobs.is_empty() {
+            return Ok(None);
+        }
+        for Blob { id, kind, length, uncompressed, .. } in &blobs {
+            let is_tree = *kind == BlobType::Tree;
+            header.push(TREE * u8::from(is_tree) + COMPRESSED * u8::from(uncompressed.is_some()));
+            header.extend(length.to_le_bytes());
+            header.extend(uncompressed.iter().flat_map(|bytes| bytes.get().to_le_bytes()));
+            header.extend(bytes_of(id));
+        }
+        let header = cipher.seal(&header)?;
+        content.extend_from_slice(&header);
+        content.extend(short(header.len())?.to_le_bytes());
+        Ok(Some((content, blobs)))
+    }
+}
+
+/// rustic_core shows the bytes of an id only as text.
+fn bytes_of(id: &Id) -> Vec<u8> {
+    let digits = id.to_hex();
+    let pairs = digits.as_str().as_bytes().chunks(2);
+    pairs.filter_map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
+}
+
+fn short(bytes: usize) -> Result<u32, Error> {
+    u32::try_from(bytes).map_err(|_| Error::Invalid("a pack is too large".into()))
 }

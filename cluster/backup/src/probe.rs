@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::cipher::digest;
 use crate::lock::SETTLE;
-use crate::repository::PACK_BYTES;
+use crate::pack::PACK_BYTES;
 use crate::{Error, Store};
 
 /// A server that limits the size of uploads refuses at once. So a slow link need not carry a whole pack.

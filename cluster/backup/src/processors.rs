@@ -1,7 +1,7 @@
 //! Bounds the threads and the memory of a backup on a large host.
 //!
-//! rustic_core starts a thread for each processor in several of its stages, and lets two blobs wait for each
-//! thread. It has no option for that, but counts only the processors on which it may run.
+//! rustic_core starts a thread for each processor in several of its stages. It has no option for that, but
+//! counts only the processors on which it may run.
 
 use nix::sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;

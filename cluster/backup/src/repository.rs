@@ -11,11 +11,10 @@ use rustic_core::repofile::{Chunker, ConfigFile, MasterKey, SnapshotFile};
 use rustic_core::{Credentials, FileType, Id, KeyOptions};
 
 use crate::cipher::{Cipher, derive_master_key, digest};
+use crate::pack::PACK_BYTES;
 use crate::session::{Access, Session};
 use crate::{Error, Store, backend, layout, lock};
 
-/// Several packs are in memory at once. By default they would grow with the repository.
-pub(crate) const PACK_BYTES: u32 = 16 << 20;
 /// restic needs an irreducible polynomial of degree 53, although only its own backups use it.
 const POLYNOMIAL: u64 = 0x3D_A335_8B4D_C173;
 /// How many snapshots are tried to find out whether the key fits, if the configuration does not tell.
@@ -55,6 +54,7 @@ pub struct Backup {
 }
 
 /// A restic repository.
+#[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Store,
     pub(crate) master: MasterKey,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Mutex;
@@ -9,13 +10,13 @@ use std::sync::Mutex;
 use blixard_util::locks::ignore_poison;
 use rayon::prelude::*;
 use rustic_core::{FileType, Id};
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
 
+use crate::compare::is_zero;
 use crate::complete::{Counts, is_complete};
 use crate::error::unless_damaged;
 use crate::layout::{self, Piece, Reader};
 use crate::repository::workers;
-use crate::segments::is_zero;
 use crate::session::{Access, Indexed, Session};
 use crate::{BackupId, Error, Progress, Repository, StoredFile, backend};
 
@@ -208,7 +209,18 @@ impl Repository {
                 output.progress.advance(in_disk.end - in_disk.start);
             }
         }
+        if let Some(file) = output.file {
+            pieces.iter().for_each(|piece| begin_flush(file, &piece.in_disk));
+        }
         Ok(damage)
+    }
+}
+
+/// Linux begins to write a range that it is told to drop from its cache. Otherwise the disk would be idle
+/// until the caller flushes the file.
+fn begin_flush(file: &File, range: &Range<u64>) {
+    if let Some(bytes) = NonZeroU64::new(range.end - range.start) {
+        fadvise(file, range.start, Some(bytes), Advice::DontNeed).ok();
     }
 }
 

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use rayon::prelude::*;
 use rustic_core::repofile::{IndexFile, IndexId};
 use rustic_core::{FileType, Id};
 
 use crate::error::unless_damaged;
+use crate::folder::Listed;
+use crate::repository::workers;
 use crate::session::{Engine, Session};
 use crate::{Error, backend};
 
@@ -60,11 +63,15 @@ pub fn survey(session: &Session, engine: &Engine) -> Result<Survey, Error> {
     let (mut found, mut indexed) = (Survey::default(), BTreeMap::new());
     // A running backup writes its packs before their index, so the index is listed first.
     let index_files = session.store.list(backend::folder(FileType::Index))?;
-    for file in &index_files {
-        match unless_damaged(session.step("read the index", engine.get_file(&IndexId::from(file.id))))? {
-            Some(IndexFile { packs, .. }) => {
-                indexed.extend(packs.iter().map(|pack| (pack.id.into_inner(), (pack.pack_size(), file))));
-            }
+    let sizes = |index: IndexFile| Vec::from_iter(index.packs.iter().map(|it| (it.id, it.pack_size())));
+    let read = |file: &Listed| {
+        let index = session.step("read the index", engine.get_file(&IndexId::from(file.id)));
+        unless_damaged(index.map(sizes))
+    };
+    let read: Result<Vec<_>, _> = workers()?.install(|| index_files.par_iter().map(read).collect());
+    for (file, packs) in index_files.iter().zip(read?) {
+        match packs {
+            Some(packs) => indexed.extend(packs.iter().map(|(id, bytes)| (id.into_inner(), (*bytes, file)))),
             None => found.damaged.extend([StoredFile::Index(file.id)]),
         }
     }

@@ -1,4 +1,4 @@
-//! Runs the program `blixard-backup` for the node, as one process for each call.
+//! Runs the program `blixard-backup` for the node, as one process for each call or series of backups.
 //!
 //! The library behind that program can panic and keeps a large index in memory, so the node does not link it.
 #![forbid(unsafe_code)]
@@ -11,4 +11,4 @@ mod worker;
 
 pub use error::{Error, ErrorKind};
 pub use types::{Damage, Described, NewDisk, NewSnapshot, Place, Progress, Saved, Snapshot, Target, Upkeep};
-pub use worker::Worker;
+pub use worker::{Series, Worker};

@@ -1,11 +1,11 @@
-//! Runs the program for one call. A thread waits for it, so that no thread of the node's runtime blocks.
+//! Runs the program for its calls. A thread waits for it, so that no thread of the node's runtime blocks.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -35,7 +35,7 @@ struct Shared {
     running: Option<(Child, UnixStream)>,
 }
 
-/// Ends the program when the future is dropped.
+/// Ends the program when it is dropped.
 struct Guard {
     shared: Arc<Mutex<Shared>>,
     has_files: bool,
@@ -56,63 +56,105 @@ impl Drop for Guard {
     }
 }
 
-pub async fn call<T: DeserializeOwned + Send + 'static>(
-    program: PathBuf,
+struct Call<T> {
     request: Request,
     files: Vec<OwnedFd>,
     progress: Progress,
-) -> Result<Items<T>, Error> {
-    let guard = Guard { shared: Arc::default(), has_files: !files.is_empty() };
-    let (shared, (answer, answered)) = (Arc::clone(&guard.shared), oneshot::channel());
-    let work = move || {
-        let was_killed =
-            run(&program, &request, files, &progress, &shared, |result| drop(answer.send(result)));
-        if was_killed && !request.repository.is_empty() {
-            // Other hosts would have to wait until its lock has expired.
-            let unlock = Request { operation: Operation::Unlock, descriptors: 0, ..request };
-            run::<IgnoredAny>(&program, &unlock, Vec::new(), &Progress::default(), &Mutex::default(), drop);
-        }
-    };
-    let started = thread::Builder::new().name("backup".into()).spawn(work);
-    started.map_err(|error| failed(format!("cannot start a thread for blixard-backup: {error}")))?;
-    answered.await.unwrap_or_else(|_| Err(failed("the thread for blixard-backup has ended".into())))
+    answer: oneshot::Sender<Result<Items<T>, Error>>,
+}
+
+/// One run of the program. It starts with the first call. Only [`Operation::Series`] lets others follow.
+pub struct Process<T> {
+    guard: Guard,
+    calls: mpsc::Sender<Call<T>>,
+}
+
+impl<T: DeserializeOwned + Send + 'static> Process<T> {
+    pub fn new(program: PathBuf) -> Result<Self, Error> {
+        let guard = Guard { shared: Arc::default(), has_files: false };
+        let (shared, (calls, called)) = (Arc::clone(&guard.shared), mpsc::channel::<Call<T>>());
+        let work = move || {
+            let Ok(first) = called.recv() else { return };
+            let (target, repository) = (first.request.target.clone(), first.request.repository.clone());
+            let was_killed = run(&program, first, || called.recv().ok(), &shared);
+            drop(called);
+            if was_killed && !repository.is_empty() {
+                // Other hosts would have to wait until its lock has expired.
+                let request = Request { target, repository, operation: Operation::Unlock, descriptors: 0 };
+                let (files, progress, answer) = (Vec::new(), Progress::default(), oneshot::channel().0);
+                run::<IgnoredAny>(
+                    &program,
+                    Call { request, files, progress, answer },
+                    || None,
+                    &Mutex::default(),
+                );
+            }
+        };
+        let started = thread::Builder::new().name("backup".into()).spawn(work);
+        started.map_err(|error| failed(format!("cannot start a thread for blixard-backup: {error}")))?;
+        Ok(Self { guard, calls })
+    }
+
+    /// A failure ends the process, and so does dropping the future.
+    pub async fn call(
+        mut self,
+        request: Request,
+        files: Vec<OwnedFd>,
+        progress: Progress,
+    ) -> Result<(Items<T>, Self), Error> {
+        let (answer, answered) = oneshot::channel();
+        self.guard.has_files = !files.is_empty();
+        self.calls.send(Call { request, files, progress, answer }).ok();
+        let items =
+            answered.await.map_err(|_| failed("the thread for blixard-backup has ended".into()))??;
+        self.guard.has_files = false;
+        Ok((items, self))
+    }
 }
 
 /// Returns whether a signal has ended the program.
 fn run<T: DeserializeOwned>(
     program: &Path,
-    request: &Request,
-    files: Vec<OwnedFd>,
-    progress: &Progress,
+    mut call: Call<T>,
+    mut next: impl FnMut() -> Option<Call<T>>,
     shared: &Mutex<Shared>,
-    answer: impl FnOnce(Result<Items<T>, Error>),
 ) -> bool {
     let connection = match start(program, shared) {
         Ok(connection) => connection,
         Err(error) => {
             let advice = if error.kind() == io::ErrorKind::NotFound { "; install Blixard again" } else { "" };
-            answer(Err(failed(format!("cannot start {}: {error}{advice}", program.display()))));
+            call.answer
+                .send(Err(failed(format!("cannot start {}: {error}{advice}", program.display()))))
+                .ok();
             return false;
         }
     };
-    let outcome = converse(&connection, request, files, progress);
+    let is_series = matches!(call.request.operation, Operation::Series);
+    let last = loop {
+        match converse(&connection, &call.request, call.files, &call.progress) {
+            Ok(Ok(items)) if is_series => call.answer.send(Ok(items)).ok(),
+            outcome => break Some((outcome, call.answer)),
+        };
+        let Some(following) = next() else { break None };
+        call = following;
+    };
     drop(connection);
-    let Some((child, _)) = ignore_poison(shared.lock()).running.take() else { return false };
+    let Some((mut child, _)) = ignore_poison(shared.lock()).running.take() else { return false };
     // The answer does not wait for the exit, because a folder that hangs can keep a process from ending.
-    let status = match outcome {
-        Ok(result) => {
-            answer(result);
+    let status = match last {
+        None => finish(child, EXIT_TIME),
+        Some((Ok(result), answer)) => {
+            answer.send(result).ok();
             finish(child, EXIT_TIME)
         }
-        Err(IpcError::Closed) => {
+        Some((Err(IpcError::Closed), answer)) => {
             let status = finish(child, EXIT_TIME);
-            answer(Err(ended(status)));
+            answer.send(Err(ended(status))).ok();
             status
         }
-        Err(error) => {
-            let mut child = child;
+        Some((Err(error), answer)) => {
             child.kill().ok();
-            answer(Err(broken(&error)));
+            answer.send(Err(broken(&error))).ok();
             child.wait().ok()
         }
     };

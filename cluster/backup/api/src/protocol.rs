@@ -46,6 +46,9 @@ pub enum Operation {
         disks: Vec<(String, Option<BTreeSet<u64>>, Option<SystemTime>)>,
         base: Option<String>,
     },
+    /// Locks the repository. The program then stays, and serves requests to save in it. It ends after one
+    /// that fails, or when the node closes the connection.
+    Series,
     List,
     /// Each item has the names of the disks, and a descriptor with the description.
     Describe {

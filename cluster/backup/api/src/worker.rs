@@ -3,10 +3,12 @@
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::Mutex;
 
+use blixard_util::locks::ignore_poison;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::process::{self, Items, failed};
+use crate::process::{Items, Process, failed};
 use crate::protocol::{self, DESCRIPTION_BYTES_MAX, Operation, Request};
 use crate::{Damage, Described, Error, ErrorKind, NewSnapshot, Progress, Saved, Snapshot, Target, Upkeep};
 
@@ -47,7 +49,8 @@ impl Worker {
         self.plain(target, "", Operation::Repositories).await
     }
 
-    /// Saves a snapshot, and first creates the repository if there is none.
+    /// Saves a snapshot, and first creates the repository if there is none. Afterwards it merges the small
+    /// files of the index, if there are many and the repository is not in use.
     pub async fn save(
         &self,
         target: &Target,
@@ -55,20 +58,13 @@ impl Worker {
         new: NewSnapshot,
         progress: &Progress,
     ) -> Result<Saved, Error> {
-        let NewSnapshot { time_ms, subject, tags, description, disks, base } = new;
-        if description.len() > DESCRIPTION_BYTES_MAX {
-            let message = format!("the description of {subject} has more than {DESCRIPTION_BYTES_MAX} bytes");
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        let attached = protocol::attach(&description);
-        drop(description);
-        let mut files =
-            vec![attached.map_err(|error| failed(format!("cannot pass a description: {error}")))?];
-        let (disks, more): (Vec<_>, Vec<_>) =
-            disks.into_iter().map(|disk| ((disk.name, disk.changed, disk.modified), disk.file)).unzip();
-        files.extend(more);
-        let operation = Operation::Save { time_ms, subject, tags, disks, base };
+        let (operation, files) = to_save(new)?;
         single(bare(self.call(target, repository, operation, files, progress).await?))
+    }
+
+    /// Begins a series of snapshots. It starts no process yet.
+    pub fn series(&self) -> Series {
+        Series { program: self.program.clone(), open: Mutex::default() }
     }
 
     /// The snapshots, the oldest first. A repository that does not exist has none.
@@ -179,10 +175,65 @@ impl Worker {
         files: Vec<OwnedFd>,
         progress: &Progress,
     ) -> Result<Items<T>, Error> {
-        let (target, repository) = (target.clone(), repository.to_owned());
-        let request = Request { target, repository, operation, descriptors: files.len() };
-        process::call(self.program.clone(), request, files, progress.clone()).await
+        let request = request(target, repository, operation, files.len());
+        Ok(Process::new(self.program.clone())?.call(request, files, progress.clone()).await?.0)
     }
+}
+
+/// Saves snapshots one after the other with one process, which takes one lock and reads the index once. The
+/// process ends with this value, or with a call that fails or is dropped. The next call then starts another.
+pub struct Series {
+    program: PathBuf,
+    open: Mutex<Option<(Target, String, Process<Saved>)>>,
+}
+
+impl Series {
+    /// Whether a process has a repository open.
+    pub fn is_open(&self) -> bool {
+        ignore_poison(self.open.lock()).is_some()
+    }
+
+    /// Like [`Worker::save`], but it merges nothing.
+    pub async fn save(
+        &self,
+        target: &Target,
+        repository: &str,
+        new: NewSnapshot,
+        progress: &Progress,
+    ) -> Result<Saved, Error> {
+        let (operation, files) = to_save(new)?;
+        let open = ignore_poison(self.open.lock()).take();
+        let process = match open.filter(|open| open.0 == *target && open.1 == repository) {
+            Some((.., process)) => process,
+            None => {
+                let begin = request(target, repository, Operation::Series, 0);
+                Process::new(self.program.clone())?.call(begin, Vec::new(), Progress::default()).await?.1
+            }
+        };
+        let request = request(target, repository, operation, files.len());
+        let (items, process) = process.call(request, files, progress.clone()).await?;
+        *ignore_poison(self.open.lock()) = Some((target.clone(), repository.to_owned(), process));
+        single(bare(items))
+    }
+}
+
+fn request(target: &Target, repository: &str, operation: Operation, descriptors: usize) -> Request {
+    Request { target: target.clone(), repository: repository.to_owned(), operation, descriptors }
+}
+
+fn to_save(new: NewSnapshot) -> Result<(Operation, Vec<OwnedFd>), Error> {
+    let NewSnapshot { time_ms, subject, tags, description, disks, base } = new;
+    if description.len() > DESCRIPTION_BYTES_MAX {
+        let message = format!("the description of {subject} has more than {DESCRIPTION_BYTES_MAX} bytes");
+        return Err(Error::new(ErrorKind::Invalid, message));
+    }
+    let attached = protocol::attach(&description);
+    drop(description);
+    let mut files = vec![attached.map_err(|error| failed(format!("cannot pass a description: {error}")))?];
+    let (disks, more): (Vec<_>, Vec<_>) =
+        disks.into_iter().map(|disk| ((disk.name, disk.changed, disk.modified), disk.file)).unzip();
+    files.extend(more);
+    Ok((Operation::Save { time_ms, subject, tags, disks, base }, files))
 }
 
 fn passed(file: &File, disk: &str) -> Result<Vec<OwnedFd>, Error> {

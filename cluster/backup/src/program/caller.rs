@@ -16,7 +16,7 @@ use serde::Serialize;
 use crate::failure::Failure;
 
 /// How long the node may take to send or to read a message. The node itself waits as long.
-const PATIENCE: Duration = Duration::from_secs(120);
+pub const PATIENCE: Duration = Duration::from_secs(120);
 
 pub struct Caller {
     connection: Connection,
@@ -32,19 +32,19 @@ impl Caller {
         is_socket.then(|| Self { connection: input.into(), sending: Mutex::default() })
     }
 
-    /// Receives the request and its descriptors.
-    pub fn request(&self) -> Result<(Request, Vec<OwnedFd>), Failure> {
+    /// Receives a request and its descriptors.
+    pub fn request(&self, deadline: Option<Instant>) -> Result<(Request, Vec<OwnedFd>), Failure> {
         // The cause could quote a secret.
-        let request: Request = self.receive()?.decode().map_err(|_| Failure::other_version())?;
+        let request: Request = self.receive(deadline)?.decode().map_err(|_| Failure::other_version())?;
         let mut files = Vec::new();
         for _ in 0..request.descriptors {
-            files.extend(self.receive()?.descriptors);
+            files.extend(self.receive(Some(Instant::now() + PATIENCE))?.descriptors);
         }
         Ok((request, files))
     }
 
-    fn receive(&self) -> Result<Message, Failure> {
-        let received = self.connection.receive(MESSAGE_BYTES_MAX, Some(Instant::now() + PATIENCE));
+    fn receive(&self, deadline: Option<Instant>) -> Result<Message, Failure> {
+        let received = self.connection.receive(MESSAGE_BYTES_MAX, deadline);
         received.and_then(|message| message.ok_or(IpcError::Closed)).map_err(broken)
     }
 

@@ -1,4 +1,4 @@
-//! The program `blixard-backup`. It serves one call of the node, and ends.
+//! The program `blixard-backup`. It serves one call of the node, or one series of backups, and ends.
 //!
 //! One thread does the work. The main thread reports its progress, and ends it if the node has gone.
 #![forbid(unsafe_code)]
@@ -12,7 +12,7 @@ use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, io, panic, process, thread};
 
@@ -20,6 +20,7 @@ use blixard_backup::{Progress, Store};
 use blixard_backup_api::ErrorKind;
 use blixard_backup_api::protocol::{Operation, Request};
 use blixard_ipc::Connection;
+use blixard_util::locks::ignore_poison;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::caller::Caller;
@@ -45,7 +46,8 @@ const HANG_MAX: Duration = Duration::from_mins(5);
 pub struct Job {
     caller: Caller,
     request: Request,
-    progress: Arc<Progress>,
+    /// That of the present call. `None` between the calls of a series, when the node does not listen.
+    progress: Mutex<Option<Arc<Progress>>>,
     /// The target, once its marker was checked.
     opened: OnceLock<Store>,
 }
@@ -64,9 +66,9 @@ fn main() -> ExitCode {
     rustix::process::setpriority_process(None, NICE).ok();
     fs::write("/proc/self/oom_score_adj", "1000").ok();
     blixard_backup::processors::use_at_most(PROCESSORS_MAX).ok();
-    match caller.request() {
+    match caller.request(Some(Instant::now() + caller::PATIENCE)) {
         Ok((request, files)) => {
-            let job = Arc::new(Job { caller, request, progress: Arc::default(), opened: OnceLock::new() });
+            let job = Arc::new(Job { caller, request, progress: Mutex::default(), opened: OnceLock::new() });
             let failure = start(&job, files).unwrap_or_else(|error| {
                 Failure::program(format!("blixard-backup cannot start its work: {error}"))
             });
@@ -90,9 +92,8 @@ fn start(job: &Arc<Job>, files: Vec<OwnedFd>) -> io::Result<Failure> {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-            let result = operations::run(&working, files);
-            working.caller.progress(&working.progress);
-            working.caller.finish(result);
+            let progress = working.begin_call();
+            working.end_call(operations::run(&working, files, &progress));
             process::exit(0)
         })?;
         let stopped = || Failure::program("blixard-backup was stopped by a signal".into());
@@ -109,15 +110,29 @@ impl Job {
         matches!(self.request.operation, Operation::Unlock)
     }
 
+    fn begin_call(&self) -> Arc<Progress> {
+        Arc::clone(ignore_poison(self.progress.lock()).insert(Arc::default()))
+    }
+
+    /// Sends the result of the present call, if there is one.
+    fn end_call(&self, result: Result<(), Failure>) {
+        if let Some(progress) = ignore_poison(self.progress.lock()).take() {
+            self.caller.progress(&progress);
+            self.caller.finish(result);
+        }
+    }
+
     async fn watch(&self) -> Failure {
         let is_brief = self.is_unlock() || matches!(self.request.operation, Operation::Prepare);
         let began = Instant::now();
         loop {
             tokio::time::sleep(TICK).await;
-            if !self.is_unlock() && self.caller.has_gone() {
-                return Failure::program("the node has ended the call".into());
+            if let Some(progress) = &*ignore_poison(self.progress.lock()) {
+                if !self.is_unlock() && self.caller.has_gone() {
+                    return Failure::program("the node has ended the call".into());
+                }
+                self.caller.progress(progress);
             }
-            self.caller.progress(&self.progress);
             let (waited, limit) = match self.opened.get() {
                 _ if is_brief => (began.elapsed(), BRIEF),
                 None => (began.elapsed(), OPEN_TIME),

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, SystemTime};
 
-use blixard_backup::{Backup, BackupId, Disk, Error, Finding, NewBackup, Repository, Store};
+use blixard_backup::{Backup, BackupId, Disk, Error, Finding, NewBackup, Progress, Repository, Store};
 use blixard_backup_api::protocol::{self, Operation};
 use blixard_backup_api::{Damage, ErrorKind, Saved, Snapshot, Upkeep};
 
@@ -16,7 +16,7 @@ use crate::{Job, place};
 const LOCK_WAIT: Duration = Duration::from_secs(3);
 const RANGES_MAX: usize = 100;
 
-pub fn run(job: &Job, files: Vec<OwnedFd>) -> Result<(), Failure> {
+pub fn run(job: &Job, files: Vec<OwnedFd>, progress: &Progress) -> Result<(), Failure> {
     let (target, name) = (&job.request.target, &job.request.repository);
     match job.request.operation {
         Operation::Unknown => return Err(Failure::other_version()),
@@ -37,11 +37,17 @@ pub fn run(job: &Job, files: Vec<OwnedFd>) -> Result<(), Failure> {
     if name.trim_matches('/').is_empty() {
         return Err(Error::Invalid("the request names no repository".into()).into());
     }
-    in_repository(job, &root.below(name)?, files)
+    in_repository(job, &root.below(name)?, files, progress)
 }
 
-fn in_repository(job: &Job, store: &Store, mut files: Vec<OwnedFd>) -> Result<(), Failure> {
-    let (caller, key, progress) = (&job.caller, &job.request.target.key, &job.progress);
+fn in_repository(
+    job: &Job,
+    store: &Store,
+    mut files: Vec<OwnedFd>,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let (caller, key) = (&job.caller, &job.request.target.key);
+    let create = || Repository::create(store, key).map(|it| it.waiting_for_locks(LOCK_WAIT));
     let open = || Repository::open(store, key).map(|it| it.waiting_for_locks(LOCK_WAIT));
     let existing = || match open() {
         Err(Error::NoRepository(_)) => Ok(None),
@@ -51,10 +57,9 @@ fn in_repository(job: &Job, store: &Store, mut files: Vec<OwnedFd>) -> Result<()
     match &job.request.operation {
         Operation::Save { .. } => {
             let new = new_backup(&job.request.operation, files)?;
-            let saved = Repository::create(store, key)?.waiting_for_locks(LOCK_WAIT).save(new, progress)?;
-            let (id, read_bytes) = (saved.id.to_string(), progress.get().0);
-            caller.item(Saved { id, added_bytes: saved.added_bytes, read_bytes }, &[])
+            caller.item(saved(create()?.save(new, progress)?, progress), &[])
         }
+        Operation::Series => series(job, &create()?),
         Operation::List => {
             caller.items(existing()?.map(|it| it.list()).transpose()?.into_iter().flatten().map(listed))
         }
@@ -97,6 +102,23 @@ fn in_repository(job: &Job, store: &Store, mut files: Vec<OwnedFd>) -> Result<()
         Operation::Unlock => Ok(open()?.unlock()?),
         Operation::Prepare | Operation::Repositories | Operation::Unknown => Err(Failure::other_version()),
     }
+}
+
+/// Serves the requests that follow, until one fails or the node closes the connection.
+fn series(job: &Job, repository: &Repository) -> Result<(), Failure> {
+    let mut saver = repository.saver()?;
+    loop {
+        job.end_call(Ok(()));
+        let (request, files) = job.caller.request(None)?;
+        let progress = job.begin_call();
+        let (done, next) = saver.save(new_backup(&request.operation, files)?, &progress)?;
+        saver = next;
+        job.caller.item(saved(done, &progress), &[])?;
+    }
+}
+
+fn saved(done: blixard_backup::Saved, progress: &Progress) -> Saved {
+    Saved { id: done.id.to_string(), added_bytes: done.added_bytes, read_bytes: progress.get().0 }
 }
 
 fn new_backup(operation: &Operation, files: Vec<OwnedFd>) -> Result<NewBackup, Failure> {

@@ -32,7 +32,7 @@ fn disks_return_exactly_through_us_and_through_restic() {
         modified: None,
     }));
     let (time, tags) = (backup.time, backup.tags.clone());
-    let saved = repository.save(backup, &Arc::default()).unwrap();
+    let saved = repository.save(backup, &Progress::default()).unwrap();
     assert!((6 * MIB..7 * MIB).contains(&saved.added_bytes), "{saved:?}");
     for file in folder.files("") {
         assert!(run(Command::new("grep").args(["-qe", "a secret", "-e", "vm:db"]).arg(file)).is_err());

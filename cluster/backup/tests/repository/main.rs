@@ -8,6 +8,7 @@ mod disks;
 mod places;
 mod process;
 mod remote;
+mod series;
 mod server;
 mod support;
 mod uploads;

@@ -24,7 +24,7 @@ pub fn scripted(site: &Site, script: &str) -> Worker {
     Worker::new(path)
 }
 
-async fn until(what: &str, is_true: impl Fn() -> bool) {
+pub async fn until(what: &str, is_true: impl Fn() -> bool) {
     // After 15 seconds the client would kill a program that does not end by itself.
     let end = Instant::now() + Duration::from_secs(14);
     while !is_true() {
@@ -42,7 +42,7 @@ async fn blocking_site() -> (Site, String) {
 }
 
 /// A file whose name ends with `#1` is still being written, and is no lock yet.
-fn is_locked(site: &Site) -> bool {
+pub fn is_locked(site: &Site) -> bool {
     site.files("locks").iter().any(|file| !file.to_string_lossy().ends_with("#1"))
 }
 

@@ -6,7 +6,6 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use blixard_backup::{BackupId, Disk, Error, NewBackup, Progress, Repository, Store};
@@ -63,7 +62,7 @@ pub fn changes_of(file: &File, base: BackupId, segments: &[u64]) -> NewBackup {
 }
 
 pub fn save(repository: &Repository, backup: NewBackup) -> Result<BackupId, Error> {
-    repository.save(backup, &Arc::default()).map(|saved| saved.id)
+    repository.save(backup, &Progress::default()).map(|saved| saved.id)
 }
 
 pub fn restore(repository: &Repository, id: BackupId) -> Result<File, Error> {

@@ -68,7 +68,7 @@ impl Site {
         self.worker.verify(&self.target, SHOP, ids, &Progress::default()).await.unwrap()
     }
 
-    fn assert_restic_accepts(&self) {
+    pub fn assert_restic_accepts(&self) {
         let path = self.path(SHOP);
         // A store has a runtime, which cannot be dropped inside another one.
         thread::spawn(move || assert_restic_accepts(&Store::folder(&path).unwrap())).join().unwrap();

@@ -53,7 +53,7 @@ async fn carry_out(api: Shared, task: Task) {
         return sleep(RETRY_PAUSE).await;
     }
     match task.work {
-        Work::Save(id, position) => save::part(&api, id, position).await,
+        Work::Save(id) => save::parts(&api, id).await,
         Work::Gather(id) => report(&api, BackupChange::Gather.of(id)).await,
         Work::GiveUp(id) => end::give_up(&api, id).await,
         Work::End(id) => end::end(&api, id).await,

@@ -8,10 +8,11 @@ use blixard_agent_api::{BlobRef, Capture, WantedDisk};
 use blixard_api::backup::{BackupPhase, SubjectKind};
 use blixard_api::vm::Desired;
 use blixard_api::{BackupId, ProjectStr, VmId, VolumeId};
-use blixard_backup_api::{Error, ErrorKind, NewDisk, NewSnapshot, Progress, Target};
+use blixard_backup_api::{Error, ErrorKind, NewDisk, NewSnapshot, Progress, Series, Target};
 use tokio::time::{Instant, sleep};
 
-use super::{RETRY_PAUSE, patiently, report, reporting};
+use super::{RETRY_PAUSE, patiently, report, reporting, work};
+use crate::background::LOOK_PAUSE;
 use crate::errors::chain;
 use crate::operations::backup_restores::describe::{self, PartContent};
 use crate::operations::backups::manifest;
@@ -66,8 +67,34 @@ fn claims(state: &State, project: &ProjectStr, part: &Part) -> Vec<u64> {
     if all.iter().all(|claim| *claim == 0) { Vec::new() } else { all }
 }
 
+/// Saves the parts of this node one after the other. They share one process, which locks the repository and
+/// reads its index.
+pub(super) async fn parts(api: &Api, id: BackupId) {
+    let next = || {
+        let state = api.consensus.replica().state();
+        work::next_part(&state, state.backup(id)?, api.consensus.node())
+    };
+    let (series, mut last) = (worker().series(), None);
+    // A part that is still open gets its next attempt from a new task, after a pause.
+    while let Some(position) = next().filter(|position| last != Some(*position)) {
+        let is_unwanted = async {
+            while next() == Some(position) {
+                sleep(LOOK_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            () = part(api, id, position, &series) => {}
+            () = is_unwanted => {}
+        }
+        last = Some(position);
+        if api.catch_up().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Saves a part, and reports how that has ended.
-pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
+async fn part(api: &Api, id: BackupId, position: usize, series: &Series) {
     let Some(backup) = running(api, id) else { return };
     let Some(part) = backup.parts.get(position).filter(|part| part.is_open()).cloned() else { return };
     // The record is not held, because each report would then copy it.
@@ -92,6 +119,7 @@ pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
                 part: &part,
                 claims: &first_claims,
                 progress: &progress,
+                series,
             };
             let advanced = |progress| of(PartOutcome::Advanced(progress));
             match reporting(&progress, advanced, api, saver.save(&target)).await {
@@ -121,13 +149,16 @@ struct Saver<'a> {
     part: &'a Part,
     claims: &'a [u64],
     progress: &'a Progress,
+    series: &'a Series,
 }
 
 impl Saver<'_> {
     async fn save(&self, name: &str) -> Result<SavedPart, Failure> {
         let target = self.api.open_backup_target(name).await?;
         // A copy of a large disk would be wasted if the target is away.
-        worker().repositories(&target).await?;
+        if !self.series.is_open() {
+            worker().repositories(&target).await?;
+        }
         let base = {
             let state = self.api.consensus.replica().state();
             let mut earlier = state.saved_parts(self.project, self.part.id);
@@ -187,7 +218,7 @@ impl Saver<'_> {
                 disks: files.iter().map(duplicate).collect::<Result<_, _>>()?,
                 base: in_base.map(|base| base.snapshot.clone()),
             };
-            worker().save(target, &self.repository, new, self.progress).await
+            self.series.save(target, &self.repository, new, self.progress).await
         });
         Ok(saved.await.map(|saved| SavedPart {
             snapshot: saved.id,

@@ -18,8 +18,8 @@ const TEND_AGAIN_MS: u64 = 60 * 60 * 1000;
 /// The kinds of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Work {
-    /// Save the part at this position.
-    Save(BackupId, usize),
+    /// Save the parts of this node.
+    Save(BackupId),
     /// Let parts follow their disks to other nodes.
     Gather(BackupId),
     /// Fail the parts of lost nodes, or a backup of a restored state.
@@ -35,7 +35,7 @@ pub(super) enum Work {
 impl Work {
     fn kind(self) -> u8 {
         match self {
-            Self::Save(..) => 0,
+            Self::Save(_) => 0,
             Self::GiveUp(_) => 1,
             Self::End(_) => 2,
             Self::Check(_) => 3,
@@ -80,16 +80,20 @@ fn of_leader(state: &State, backup: &BackupRecord) -> Option<Work> {
     }
 }
 
+/// The position of the part that a node has to save now.
+pub(super) fn next_part(state: &State, backup: &BackupRecord, node: NodeId) -> Option<usize> {
+    let continues = backup.phase == BackupPhase::Running && !state.is_from_before_recovery(backup);
+    backup.parts.iter().position(|part| {
+        let waits = || state.is_scattered(&backup.project, part) || state.is_part_moving(part);
+        continues && part.node == node && part.is_open() && !waits()
+    })
+}
+
 /// All work of this node, that of the oldest backup first.
 pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> Vec<Task> {
     let mut tasks = Vec::new();
     for backup in state.busy_backups() {
-        let continues = backup.phase == BackupPhase::Running && !state.is_from_before_recovery(backup);
-        let is_own = |part: &Part| {
-            let waits = || state.is_scattered(&backup.project, part) || state.is_part_moving(part);
-            continues && part.node == node && part.is_open() && !waits()
-        };
-        let save = backup.parts.iter().position(is_own).map(|position| Work::Save(backup.id, position));
+        let save = next_part(state, backup, node).map(|_| Work::Save(backup.id));
         let all = save.into_iter().chain(of_leader(state, backup).filter(|_| leads));
         let task = |work| Task { work, target: backup.target.clone(), project: backup.project.clone() };
         tasks.extend(all.map(task));
@@ -125,7 +129,7 @@ mod tests {
     use super::*;
 
     fn save(id: u128, target: &str, project: &str) -> Task {
-        Task { work: Work::Save(BackupId::from_u128(id), 0), target: target.into(), project: project.into() }
+        Task { work: Work::Save(BackupId::from_u128(id)), target: target.into(), project: project.into() }
     }
 
     #[test]
