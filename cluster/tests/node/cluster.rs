@@ -165,7 +165,8 @@ fn a_node_that_is_cut_off_logs_each_missing_voter_once() {
     let (left, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let failures = |node: &Node| -> u64 {
         let (metrics, name) = (node.get("/metrics").text(), "blixard_peer_call_failures_total");
-        let count = metrics.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(r#"{call="pre_vote"} "#));
+        let count =
+            metrics.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(r#"{call="pre_vote"} "#));
         count.map_or(0, |count| count.parse().unwrap())
     };
     let (failed, logged) = (failures(&nodes[left]), nodes[left].logged(MISSING).len());

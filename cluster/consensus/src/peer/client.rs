@@ -127,7 +127,7 @@ impl NetStreamAppend<Types> for Peer {
             if let Some(pace) = sessions {
                 pace.turn().await;
             }
-            // openraft reads the log when the next request is asked for, so a pause makes that request larger.
+            // openraft reads the log when a request is asked for, so a pause makes that request larger.
             let pace = Pace::new(peers.roles.clone(), *node, pace::ENTRIES);
             let input = stream::unfold((input, pace), |(mut input, mut pace)| async move {
                 pace.turn().await;
