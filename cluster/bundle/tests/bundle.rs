@@ -3,6 +3,8 @@
 
 #[path = "bundle/host.rs"]
 mod host;
+#[path = "bundle/independent.rs"]
+mod independent;
 #[path = "bundle/removals.rs"]
 mod removals;
 #[path = "bundle/repeated_steps.rs"]

@@ -116,9 +116,14 @@ impl Host {
 
     /// Lets the workload of a VM end with success.
     pub fn finish(&self, vm: &str) {
+        self.finish_quietly(vm);
+        self.good(&format!("blixard wait {vm}"));
+    }
+
+    /// The same for a VM that may be removed at once.
+    pub fn finish_quietly(&self, vm: &str) {
         let id = self.vm(vm)["id"].as_str().unwrap().parse().unwrap();
         self.agent.happen(id, |vm| (vm.phase, vm.workload) = (Phase::Stopped, Some(WorkloadExit::Code(0))));
-        self.good(&format!("blixard wait {vm}"));
     }
 
     pub fn vm(&self, name: &str) -> Value {
