@@ -4,7 +4,7 @@
 //! * [`vmm`]: the VMM compared with Firecracker
 //! * [`place`]: placements per second
 //! * [`node`]: memory and start of a node with many VMs, and whether it slows down over time
-//! * [`commands`]: `stats` and `apply` for many VMs
+//! * [`many`]: commands, endpoints and SDK calls with 1, 100 and 5,000 things
 //! * [`stats`]: `stats` for many real VMs
 //! * [`pull`]: pull of an image, compared with `skopeo copy`
 //! * [`import`]: import of an archive with many files, compared with `tar -x`
@@ -17,6 +17,7 @@ mod boot;
 mod commands;
 mod compare;
 mod import;
+mod many;
 mod node;
 mod place;
 mod pull;
@@ -65,15 +66,18 @@ enum Bench {
     Import(import::Options),
     /// Durable writes, linearizable reads and failover of three voters, which it starts on this machine.
     Raft(raft::Options),
+    /// A cluster of 200 simulated hosts with 50,000 VMs: an idle leader, a start, a lost host and a new
+    /// leader. Starts the voters itself.
+    Hosts(raft::hosts::Options),
     /// Writes per second of three voters, compared with nodes without audit log, and without metrics and
     /// logs. Needs a node that is built with the feature `comparisons`.
     Costs(raft::costs::Options),
     /// Memory and start of one node with 10,000 VMs, and a million VMs created and deleted. Starts the node
     /// itself.
     Node(node::Options),
-    /// `stats` for 1,000 VMs of a node, and `apply` of 100 VMs without a change, compared with `ps`. Starts
-    /// the node itself.
-    Commands(commands::Options),
+    /// Commands, endpoints and SDK calls with 1, 100 and 5,000 things. Starts the nodes itself. Run it through
+    /// `bench/many.sh`, which adds a host for `compose`.
+    Many(many::Options),
     /// `stats` for 1,000 real VMs with small guests, compared with `ps`. Run it as the command of a new
     /// `blixard dev`: it raises the overcommit of that node.
     Stats(stats::Options),
@@ -86,9 +90,7 @@ fn main() -> ExitCode {
         Bench::Boot(options) => {
             boot::run(options).and_then(|t| Ok(t.show_and_write(out, "boot")?)).map_err(Into::into)
         }
-        Bench::Start(options) => {
-            boot::native::run(options, out).and_then(|t| Ok(t.show_and_write(out, "start")?))
-        }
+        Bench::Start(options) => boot::native::run(options, out),
         Bench::Vmm(options) => {
             vmm::run(options, out).and_then(|t| Ok(t.show_and_write(out, "vmm")?)).map_err(Into::into)
         }
@@ -107,13 +109,12 @@ fn main() -> ExitCode {
         Bench::Import(options) => {
             import::compare(options).and_then(|t| Ok(t.show_and_write(out, "import")?)).map_err(Into::into)
         }
-        Bench::Commands(options) => {
-            commands::run(options).and_then(|t| Ok(t.show_and_write(out, "commands")?)).map_err(Into::into)
-        }
+        Bench::Many(options) => many::run(options, out).map_err(Into::into),
         Bench::Stats(options) => {
             stats::run(options).and_then(|t| Ok(t.show_and_write(out, "stats")?)).map_err(Into::into)
         }
         Bench::Raft(options) => raft::run(options, out).map_err(Into::into),
+        Bench::Hosts(options) => raft::hosts::run(options, out).map_err(Into::into),
         Bench::Costs(options) => raft::costs::run(options, out).map_err(Into::into),
         Bench::Node(options) => node::run(options, out).map_err(Into::into),
     };

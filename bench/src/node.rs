@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::raft::RaftError;
 use crate::raft::cluster::{Http, PURGE_DELAY, VMS, content, free, start_agent, ulid, until};
+use crate::raft::{RaftError, programs_or_own};
 use crate::table::{machine, say, write_json};
 
 /// Number of clients that create the VMs.
@@ -152,13 +152,12 @@ impl Node {
 
     /// Resident memory in KiB: now, and the maximum so far.
     pub fn memory(&self) -> (u64, u64) {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap_or_default();
-        let of = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-            line.split_whitespace().next().and_then(|kib| kib.parse().ok()).unwrap_or(0)
-        };
-        (of("VmRSS:"), of("VmHWM:"))
+        memory_kib(self.process.id())
+    }
+
+    /// The address of its API on the loopback interface.
+    pub fn address(&self) -> SocketAddr {
+        self.api
     }
 
     /// The address of its socket, for the command line program.
@@ -178,35 +177,9 @@ impl Node {
             ("POST", "/v1/kernels?name=default", kernel),
             ("PUT", "/v1/nodes/n1/policy", policy.to_string().into_bytes()),
         ] {
-            let (status, answer) = http.ask(method, path, &body)?;
-            if !matches!(status, 200 | 201) {
-                return Err(RaftError::Wrong(format!(
-                    "{path}: {status} {}",
-                    String::from_utf8_lossy(&answer)
-                )));
-            }
+            http.expect(method, path, &body)?;
         }
-        std::thread::scope(|scope| {
-            let client = |part: u64| {
-                let mut http = self.http()?;
-                for number in (0..vms).filter(|number| number % CLIENTS == part) {
-                    let spec = json!({
-                        "image": "img", "memory_mib": 64, "disk_mib": 64, "env": {"NUMBER": number.to_string()},
-                    });
-                    let id = ulid(u128::from(number) + 1);
-                    let body = json!({"id": id, "name": format!("vm-{number}"), "spec": spec}).to_string();
-                    let (status, answer) = http.ask("POST", VMS, body.as_bytes())?;
-                    if status != 201 {
-                        let text = String::from_utf8_lossy(&answer).into_owned();
-                        return Err(RaftError::Wrong(format!("VM {number}: {status} {text}")));
-                    }
-                }
-                Ok(())
-            };
-            let clients: Vec<_> = (0..CLIENTS).map(|part| scope.spawn(move || client(part))).collect();
-            let failed = |_| RaftError::Wrong("a client panicked".into());
-            clients.into_iter().try_for_each(|client| client.join().map_err(failed)?)
-        })?;
+        create_vms(vms, &json!({}), &|| self.http())?;
         let begin = Instant::now();
         while self.running()? < vms {
             if begin.elapsed() > RUN_MAX {
@@ -233,6 +206,40 @@ impl Node {
         self.until_answering()?;
         Ok(begin.elapsed().as_secs_f64() * 1000.0)
     }
+}
+
+/// Resident memory of a process in KiB: now, and the maximum so far.
+pub fn memory_kib(pid: u32) -> (u64, u64) {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", pid)).unwrap_or_default();
+    let of = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+        line.split_whitespace().next().and_then(|kib| kib.parse().ok()).unwrap_or(0)
+    };
+    (of("VmRSS:"), of("VmHWM:"))
+}
+
+/// Creates so many small VMs, with several clients.
+pub fn create_vms(
+    vms: u64,
+    placement: &Value,
+    connect: &(dyn Fn() -> Result<Http, RaftError> + Sync),
+) -> Result<(), RaftError> {
+    let client = |part: u64| {
+        let mut http = connect()?;
+        (0..vms).filter(|number| number % CLIENTS == part).try_for_each(|number| {
+            let env = json!({"NUMBER": number.to_string()});
+            let spec =
+                json!({"image": "img", "memory_mib": 64, "disk_mib": 64, "env": env, "placement": placement});
+            let body =
+                json!({"id": ulid(u128::from(number) + 1), "name": format!("vm-{number}"), "spec": spec});
+            http.expect("POST", VMS, body.to_string().as_bytes()).map(drop)
+        })
+    };
+    std::thread::scope(|scope| {
+        let clients: Vec<_> = (0..CLIENTS).map(|part| scope.spawn(move || client(part))).collect();
+        let failed = |_| RaftError::Wrong("a client panicked".into());
+        clients.into_iter().try_for_each(|client| client.join().map_err(failed)?)
+    })
 }
 
 fn spawn(program: &Path, arguments: &[String], folder: &Path) -> Result<Child, RaftError> {
@@ -344,8 +351,7 @@ fn ages(options: &Options, programs: &Path) -> Result<Value, RaftError> {
 /// # Errors
 /// See [`RaftError`].
 pub fn run(options: &Options, out: &Path) -> Result<(), RaftError> {
-    let beside = std::env::current_exe().ok().and_then(|path| path.parent().map(Path::to_owned));
-    let programs = options.programs.clone().or(beside).unwrap_or_default();
+    let programs = programs_or_own(options.programs.as_deref());
     let many = if options.vms > 0 { many(options, &programs)? } else { Value::Null };
     let ages = if options.cycles > 0 { ages(options, &programs)? } else { Value::Null };
     std::fs::remove_dir_all(&options.work).ok();

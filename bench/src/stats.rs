@@ -54,7 +54,7 @@ impl Node {
     }
 
     /// Sends a request that must succeed.
-    fn ask(&self, method: &str, path: &str, body: &[u8]) -> Result<Value, RaftError> {
+    pub fn ask(&self, method: &str, path: &str, body: &[u8]) -> Result<Value, RaftError> {
         let (status, answer) = Http::connect_unix(&self.0, WAIT_MAX)?.ask(method, path, body)?;
         let wrong = || RaftError::Wrong(format!("{path}: {status} {}", String::from_utf8_lossy(&answer)));
         serde_json::from_slice(&answer).ok().filter(|_| status < 300).ok_or_else(wrong)
@@ -65,7 +65,8 @@ impl Node {
         Ok(self.ask("GET", path, &[])?.get(field).and_then(Value::as_array).cloned().unwrap_or_default())
     }
 
-    fn is_empty(&self) -> Result<bool, RaftError> {
+    /// Whether the node has no VM.
+    pub fn is_empty(&self) -> Result<bool, RaftError> {
         Ok(self.list(&format!("{VMS}?limit=1"), "items")?.is_empty())
     }
 
@@ -75,11 +76,16 @@ impl Node {
         let is_unused = nodes.len() == 1 && self.is_empty()? && self.list("/v1/stats", "vms")?.is_empty();
         let name = nodes.first().and_then(|node| node.get("name")?.as_str()).filter(|_| is_unused);
         let name = name.ok_or_else(|| RaftError::Wrong("a single node without VMs is needed".into()))?;
-        let kernel = tar(&[("kernel", &guest.elf()), ("release", b"0-bench\n")]);
         let policy = json!({"cpu_percent": 100_000, "memory_percent": 1000, "disk_percent": 100_000});
         self.ask("POST", &format!("/v1/images?name={NAME}"), &content().0)?;
-        self.ask("POST", &format!("/v1/kernels?name={NAME}"), &kernel)?;
+        self.add_kernel(NAME, guest)?;
         self.ask("PUT", &format!("/v1/nodes/{name}/policy"), policy.to_string().as_bytes()).map(drop)
+    }
+
+    /// Imports a guest as a kernel.
+    pub fn add_kernel(&self, name: &str, guest: Guest) -> Result<(), RaftError> {
+        let kernel = tar(&[("kernel", &guest.elf()), ("release", b"0-bench\n")]);
+        self.ask("POST", &format!("/v1/kernels?name={name}"), &kernel).map(drop)
     }
 
     fn create(&self, number: u64, network: &str) -> Result<(), RaftError> {
@@ -104,7 +110,8 @@ impl Node {
     }
 }
 
-fn until(what: &str, is_done: impl Fn() -> Result<bool, RaftError>) -> Result<(), RaftError> {
+/// Checks each second until something is done.
+pub fn until(what: &str, is_done: impl Fn() -> Result<bool, RaftError>) -> Result<(), RaftError> {
     let begin = Instant::now();
     while !is_done()? {
         if begin.elapsed() > WAIT_MAX {

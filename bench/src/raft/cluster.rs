@@ -1,4 +1,4 @@
-//! Three Blixard nodes with default settings: TLS between them, the API over loopback TCP.
+//! Blixard nodes with default settings: TLS between them, the API over loopback TCP.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -47,6 +47,16 @@ impl<S: Read + Write> Http<S> {
         self.exchange(method, path, body).map_err(RaftError::system(format!("{method} {path}")))
     }
 
+    /// Like [`Self::ask`], but any other status than success is an error.
+    pub fn expect(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>, RaftError> {
+        match self.ask(method, path, body)? {
+            (200..300, body) => Ok(body),
+            (status, body) => {
+                Err(RaftError::Wrong(format!("{method} {path}: {status} {}", String::from_utf8_lossy(&body))))
+            }
+        }
+    }
+
     fn exchange(&mut self, method: &str, path: &str, body: &[u8]) -> std::io::Result<(u16, Vec<u8>)> {
         let length = body.len();
         let mut text =
@@ -86,11 +96,18 @@ struct Node {
     process: Child,
 }
 
-/// Three nodes.
+/// Nodes that all vote.
 pub struct Blixard {
     nodes: Vec<Node>,
     /// The API address of the leader.
     leader: SocketAddr,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.process.kill().ok();
+        self.process.wait().ok();
+    }
 }
 
 /// An address with a free port.
@@ -161,8 +178,11 @@ impl Node {
         told
     }
 
-    fn post(&self, path: &str, body: &[u8]) -> Result<(u16, Vec<u8>), RaftError> {
-        Http::connect(self.api, Duration::from_secs(10))?.ask("POST", path, body)
+    fn join_token(&self) -> Result<String, RaftError> {
+        let body =
+            Http::connect(self.api, Duration::from_secs(30))?.expect("POST", "/v1/join-tokens", b"{}")?;
+        let token: Value = serde_json::from_slice(&body).unwrap_or_default();
+        Ok(token.get("token").and_then(Value::as_str).unwrap_or_default().to_owned())
     }
 }
 
@@ -251,25 +271,25 @@ pub fn tar(files: &[(&str, &[u8])]) -> Vec<u8> {
 }
 
 impl Blixard {
-    /// Starts three nodes without this part, see `cluster/telemetry/src/comparison.rs`.
-    pub fn without(left_out: &'static str, work: &Path, programs: &Path) -> Result<Self, RaftError> {
+    /// Starts so many voters without this part, see `cluster/telemetry/src/comparison.rs`.
+    pub fn of(
+        voters: usize,
+        left_out: &'static str,
+        work: &Path,
+        programs: &Path,
+    ) -> Result<Self, RaftError> {
         let program = programs.join("blixard-node");
         let first = Node::new(work, &program, "n1", None, left_out)?;
         until("the first node reports its address", || {
             first.get("/v1/nodes/n1")?.get("address")?.as_str().map(drop)
         })?;
-        let mut nodes = vec![first];
-        for name in ["n2", "n3"] {
-            let first = nodes.first().ok_or_else(|| RaftError::Wrong("no first node".into()))?;
-            let (_, body) = first.post("/v1/join-tokens", b"{}")?;
-            let token: Value = serde_json::from_slice(&body).unwrap_or_default();
-            let token = token.get("token").and_then(Value::as_str).map(str::to_owned);
-            nodes.push(Node::new(work, &program, name, token, left_out)?);
-        }
+        let join = |n| Node::new(work, &program, &format!("n{n}"), Some(first.join_token()?), left_out);
+        let mut nodes: Vec<Node> = (2..=voters).map(join).collect::<Result<_, _>>()?;
+        nodes.insert(0, first);
         for node in &nodes {
-            until("three nodes vote", || {
+            until("all nodes vote", || {
                 let status = node.get("/v1/cluster")?;
-                (status.get("voters")?.as_array()?.len() == 3).then_some(())
+                (status.get("voters")?.as_array()?.len() == voters).then_some(())
             })?;
             node.tell()?;
         }
@@ -279,22 +299,34 @@ impl Blixard {
         };
         cluster.find_leader()?;
         let (image, kernel) = content();
-        let mut http = Http::connect(cluster.leader, Duration::from_secs(30))?;
-        for (path, body) in [("/v1/images?name=img", image), ("/v1/kernels?name=default", kernel)] {
-            let (status, answer) = http.ask("POST", path, &body)?;
-            if status != 201 {
-                return Err(RaftError::Wrong(format!(
-                    "{path}: {status} {}",
-                    String::from_utf8_lossy(&answer)
-                )));
-            }
-        }
+        let mut http = cluster.http()?;
+        http.expect("POST", "/v1/images?name=img", &image)?;
+        http.expect("POST", "/v1/kernels?name=default", &kernel)?;
         Ok(cluster)
+    }
+
+    /// A new connection to the leader.
+    pub fn http(&self) -> Result<Http, RaftError> {
+        Http::connect(self.leader, Duration::from_secs(30))
+    }
+
+    pub fn join_token(&self) -> Result<String, RaftError> {
+        self.nodes.first().ok_or_else(|| RaftError::Wrong("no first node".into()))?.join_token()
+    }
+
+    /// The term, which each election raises.
+    pub fn term(&self) -> Result<f64, RaftError> {
+        until("a node tells its term", || self.nodes.first()?.get("/v1/cluster")?.get("term")?.as_f64())
+    }
+
+    /// Gives each node an agent without a host.
+    pub fn start_agents(&self) -> Result<Vec<Child>, RaftError> {
+        self.nodes.iter().map(|node| start_agent(&node.program, &node.folder.join("agent.sock"))).collect()
     }
 
     /// The leader's response to `GET path`, with the framing of its chunks if it has any.
     pub fn text(&self, path: &str) -> Result<String, RaftError> {
-        let mut http = Http::connect(self.leader, Duration::from_secs(30))?;
+        let mut http = self.http()?;
         let (request, mut text) =
             (format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"), String::new());
         let read =
@@ -307,16 +339,13 @@ impl System for Blixard {
     const NAME: &'static str = "blixard";
 
     fn start(work: &Path, programs: &Path) -> Result<Self, RaftError> {
-        Self::without("nothing", work, programs)
+        Self::of(3, "nothing", work, programs)
     }
 
     fn client(&self, number: usize) -> Result<impl load::Client, RaftError> {
-        let mut http = Http::connect(self.leader, Duration::from_secs(30))?;
+        let mut http = self.http()?;
         let name = format!("load-{number}");
-        let (status, body) = http.ask("POST", VMS, &vm(&name, number as u128 + 1))?;
-        if status != 201 && status != 200 {
-            return Err(RaftError::Wrong(format!("{status}: {}", String::from_utf8_lossy(&body))));
-        }
+        http.expect("POST", VMS, &vm(&name, number as u128 + 1))?;
         let base = std::process::id().wrapping_add(u32::try_from(number).unwrap_or(0));
         Ok(Client { http, name, base: u64::from(base % 1000) })
     }
@@ -347,18 +376,12 @@ impl load::Client for Client {
         // Use a new grace time each time, so that each request changes the VM.
         let body = format!("{{\"grace_ms\":{}}}", self.base + number);
         let path = format!("{VMS}/{}:stop", self.name);
-        match self.http.ask("POST", &path, body.as_bytes())? {
-            (200, _) => Ok(()),
-            (status, body) => Err(RaftError::Wrong(format!("{status}: {}", String::from_utf8_lossy(&body)))),
-        }
+        self.http.expect("POST", &path, body.as_bytes()).map(drop)
     }
 
     fn read(&mut self) -> Result<(), RaftError> {
         let path = format!("{VMS}/{}?linearizable=true", self.name);
-        match self.http.ask("GET", &path, &[])? {
-            (200, _) => Ok(()),
-            (status, body) => Err(RaftError::Wrong(format!("{status}: {}", String::from_utf8_lossy(&body)))),
-        }
+        self.http.expect("GET", &path, &[]).map(drop)
     }
 }
 
@@ -420,13 +443,5 @@ impl Member for Blixard {
         let path = format!("{VMS}/f-{number}?linearizable=true");
         let (status, _) = Http::connect(self.leader, Duration::from_secs(10))?.ask("GET", &path, &[])?;
         Ok(status == 200)
-    }
-}
-
-impl Drop for Blixard {
-    fn drop(&mut self) {
-        for at in 0..self.nodes.len() {
-            self.kill(at);
-        }
     }
 }

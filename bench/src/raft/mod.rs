@@ -7,15 +7,16 @@
 //! * [`etcd`]: three members of etcd
 //! * [`load`]: clients that send one request after the other, each on its own connection
 //! * [`failover`]: kills the leader, freezes a member
-//! * [`turns`], [`versions`]: comparisons of clusters that differ by a few percent
+//! * [`hosts`]: a large cluster, with simulated hosts
+//! * [`turns`]: comparisons of clusters that differ by a few percent
 
 pub mod cluster;
 pub mod costs;
 mod etcd;
 mod failover;
+pub mod hosts;
 mod load;
 mod turns;
-mod versions;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,7 +25,9 @@ use serde_json::json;
 
 use self::cluster::Blixard;
 use self::etcd::Etcd;
+use self::failover::Member;
 use self::load::Run;
+use self::turns::members_seconds;
 use crate::table::{TableError, machine, say, write_json};
 
 /// The kinds of requests, and whether they write.
@@ -36,9 +39,6 @@ pub struct Options {
     /// Another system to compare with.
     #[arg(long, value_enum)]
     peer: Option<Peer>,
-    /// Compare writes and reads with another version: a folder with its blixard-node and examples/agent.
-    #[arg(long, conflicts_with_all = ["peer", "seconds", "kills"])]
-    old: Option<PathBuf>,
     /// Numbers of clients.
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
@@ -132,15 +132,21 @@ impl Row {
     }
 }
 
-fn measure<S: System>(options: &Options, programs: &Path, rows: &mut Vec<Row>) -> Result<(), RaftError> {
+fn measure<S: System + Member>(
+    options: &Options,
+    programs: &Path,
+    rows: &mut Vec<Row>,
+) -> Result<(), RaftError> {
     let system = S::start(&options.work, programs)?;
     let time = Duration::from_secs(options.seconds);
     for (what, write) in KINDS {
         for clients in &options.clients {
             let members: Result<Vec<_>, RaftError> = (0..*clients).map(|n| system.client(n)).collect();
-            let run = load::run(members?, write, time)?;
+            let (members, before) = (members?, members_seconds(&system));
+            let run = load::run(members, write, time)?;
+            let each_us = (members_seconds(&system) - before) * 1e6 / run.answers as f64;
             say(&format!(
-                "  {:8} {what:5} {clients:4} clients: {:8.0}/s, p50 {:.2} ms, p99 {:.2} ms",
+                "  {:8} {what:5} {clients:4} clients: {:8.0}/s, p50 {:.2} ms, p99 {:.2} ms, {each_us:.0} µs of the members",
                 S::NAME,
                 run.rate,
                 run.p50_ms,
@@ -155,16 +161,18 @@ fn measure<S: System>(options: &Options, programs: &Path, rows: &mut Vec<Row>) -
     Ok(())
 }
 
+/// The folder of the programs: this one, or else that of the benchmark.
+pub fn programs_or_own(given: Option<&Path>) -> PathBuf {
+    let own = || Some(std::env::current_exe().ok()?.parent()?.to_owned());
+    given.map(Path::to_owned).or_else(own).unwrap_or_default()
+}
+
 /// Measures, prints and stores the results.
 ///
 /// # Errors
 /// See [`RaftError`].
 pub fn run(options: &Options, out: &Path) -> Result<(), RaftError> {
-    let beside = std::env::current_exe().ok().and_then(|path| path.parent().map(Path::to_owned));
-    let programs = options.programs.clone().or(beside).unwrap_or_default();
-    if let Some(old) = &options.old {
-        return versions::compare(options, &programs, old, out);
-    }
+    let programs = programs_or_own(options.programs.as_deref());
     let mut rows = Vec::new();
     let load_before = load_average();
     for repeat in 1..=options.repeats {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use nix::time::ClockId;
+use nix::unistd::Pid;
+
 use super::cluster::Blixard;
 use super::failover::Member;
 use super::{RaftError, System, load};
@@ -17,34 +20,35 @@ const TURNS: usize = 12;
 #[derive(Debug, Clone, Copy, Default, serde::Serialize)]
 pub struct Sample {
     pub per_second: f64,
-    /// Requests per clock tick of processor time of all its nodes. This includes the work that nodes do once
+    /// Requests per second of processor time of all its nodes. This includes the work that nodes do once
     /// a second, such as flushing the audit log, which slows the turns of all clusters alike.
-    pub per_tick: f64,
+    pub per_processor_second: f64,
 }
 
-/// The processor time that the nodes of a cluster have used, in clock ticks.
-fn ticks(cluster: &Blixard) -> f64 {
-    let of_process = |pid: u32| -> Option<f64> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // `utime` and `stime`, see proc_pid_stat(5).
-        stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|field| field.parse::<f64>().ok()).sum()
-    };
-    (0..).map_while(|at| cluster.pid(at)).map(|pid| of_process(pid).unwrap_or(f64::NAN)).sum()
+/// The processor time that a process has used, in seconds.
+pub fn processor_seconds(pid: u32) -> f64 {
+    let clock = i32::try_from(pid).ok().and_then(|pid| ClockId::pid_cpu_clock_id(Pid::from_raw(pid)).ok());
+    clock.and_then(|clock| clock.now().ok()).map_or(f64::NAN, |time| Duration::from(time).as_secs_f64())
+}
+
+/// The same for all members of a cluster.
+pub fn members_seconds(cluster: &impl Member) -> f64 {
+    (0..).map_while(|at| cluster.pid(at)).map(processor_seconds).sum()
 }
 
 pub fn connect(cluster: &Blixard, clients: usize) -> Result<Vec<impl load::Client>, RaftError> {
     (0..clients).map(|number| cluster.client(number)).collect()
 }
 
-/// Lets the clusters take turns. Returns a sample for each.
-pub fn in_turns(clusters: &[Blixard], clients: usize, write: bool) -> Result<Vec<Sample>, RaftError> {
+/// Lets the clusters take turns with writes. Returns a sample for each.
+pub fn in_turns(clusters: &[Blixard], clients: usize) -> Result<Vec<Sample>, RaftError> {
     let mut all = Vec::new();
     for cluster in clusters {
-        all.push((cluster, connect(cluster, clients)?, ticks(cluster), 0.0, 0));
+        all.push((cluster, connect(cluster, clients)?, members_seconds(cluster), 0.0, 0));
     }
     for _ in 0..TURNS {
         for (_, clients, _, rates, answers) in &mut all {
-            let run = load::run(clients.iter_mut().collect(), write, TURN)?;
+            let run = load::run(clients.iter_mut().collect(), true, TURN)?;
             (*rates, *answers) = (*rates + run.rate, *answers + run.answers);
         }
         // Each cluster is the first equally often.
@@ -52,7 +56,7 @@ pub fn in_turns(clusters: &[Blixard], clients: usize, write: bool) -> Result<Vec
     }
     let samples = all.into_iter().map(|(cluster, _, before, rates, answers)| Sample {
         per_second: rates / TURNS as f64,
-        per_tick: answers as f64 / (ticks(cluster) - before),
+        per_processor_second: answers as f64 / (members_seconds(cluster) - before),
     });
     Ok(samples.collect())
 }

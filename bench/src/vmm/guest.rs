@@ -21,7 +21,7 @@ pub enum Guest {
     Prints,
     /// Uses no device, waits forever.
     Halts,
-    /// Prints `B`, powers off. The port for that is Blixard's.
+    /// Prints `B`, leaves the agent some 15 ms to read its times, and powers off through Blixard's port.
     PowersOff,
 }
 
@@ -35,6 +35,8 @@ const SIGNALS: &[u8] = &[
 const RESET: &[u8] = &[0xB0, 0xFE, 0xE6, 0x64];
 /// `mov dx, 0x600; mov al, 0x34; out dx, al`: sleep state S5 of ACPI
 const POWER_OFF: &[u8] = &[0x66, 0xBA, 0x00, 0x06, 0xB0, 0x34, 0xEE];
+/// `rdtsc; mov ebx, eax; l: rdtsc; sub eax, ebx; cmp eax, 0x2000000; jb l`
+const LINGERS: &[u8] = &[0x0F, 0x31, 0x89, 0xC3, 0x0F, 0x31, 0x29, 0xD8, 0x3D, 0, 0, 0, 0x02, 0x72, 0xF5];
 /// `hlt; jmp` back to it
 const WAIT: &[u8] = &[0xF4, 0xEB, 0xFD];
 /// `mov edi, 0x400000; mov ecx, 4096; l: mov [edi], edi; add edi, 4096; dec ecx; jnz l`
@@ -56,7 +58,7 @@ impl Guest {
             Self::DirtiesAndIdles => [DIRTIES, PRINTS_B, WAIT].concat(),
             Self::Prints => [PRINTS_B, DOTS].concat(),
             Self::Halts => WAIT.to_vec(),
-            Self::PowersOff => [PRINTS_B, POWER_OFF, WAIT].concat(),
+            Self::PowersOff => [PRINTS_B, LINGERS, POWER_OFF, WAIT].concat(),
         }
     }
 

@@ -10,6 +10,7 @@
 
 pub mod guest;
 pub mod kernel;
+pub mod peer_starts;
 pub mod program;
 pub mod throughput;
 
