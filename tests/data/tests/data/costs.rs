@@ -26,7 +26,7 @@ struct Counts {
 }
 
 /// The limits for calls and bytes lie about a quarter above what a start takes.
-const LIMITS: Counts = Counts { calls: 400, bytes: 64_000, flushes: 8, log_entries: 3 };
+const LIMITS: Counts = Counts { calls: 400, bytes: 64_000, flushes: 6, log_entries: 3 };
 
 /// The limit for the VMM of the development profile, without symbols. It leaves as much room as the
 /// Makefile's limit for the installed VMM.
@@ -46,12 +46,18 @@ fn count(c: &Cluster, command: &str) -> Counts {
     assert!(c.quietly(command).is_good, "{command}");
     // The second plan of a start says that the VM has a disk now.
     std::thread::sleep(std::time::Duration::from_millis(300));
-    assert!(c.quietly("pkill -INT -x strace; while pgrep -x -r RSD strace; do sleep 0.01; done").is_good);
+    // It must be killed: a strace that detaches by itself can wait for ever for a thread in `vfork`.
     drop(strace);
     let mut counts = Counts { log_entries: revision() - before, ..Counts::default() };
-    for line in
-        c.quietly("cat calls/*").out.lines().filter(|line| !PERIODIC.iter().any(|it| line.contains(it)))
-    {
+    let of_threads = fs::read_dir("calls").unwrap().map(|file| {
+        let file = file.unwrap().path();
+        let name = fs::read_to_string(format!("/proc/{}/comm", file.extension().unwrap().display()));
+        (name.unwrap_or_default(), fs::read_to_string(file).unwrap())
+    });
+    // Spares are made for later starts, whenever processors are free.
+    let of_start = of_threads.filter(|(name, calls)| name != "spares\n" && !calls.contains("execveat("));
+    let calls: String = of_start.map(|(_, calls)| calls + "\n").collect();
+    for line in calls.lines().filter(|line| !PERIODIC.iter().any(|it| line.contains(it))) {
         let Some(((name, _), (_, result))) = line.split_once('(').zip(line.rsplit_once("= ")) else {
             continue;
         };
