@@ -158,9 +158,9 @@ impl Scenario {
         let result = std::panic::catch_unwind(|| {
             let cluster = Cluster::here();
             let is_warm = self.is_warm && !is_cold();
-            if !is_warm {
-                cluster.on_all(|host| host.configure("BLIXARD_AGENT_TEMPLATES=0"));
-            }
+            // With so few, images get no templates of their own, each of which takes another boot.
+            let templates = if is_warm { 3 } else { 0 };
+            cluster.on_all(|host| host.configure(&format!("BLIXARD_AGENT_TEMPLATES={templates}")));
             if self.runs_release {
                 cluster.on_all(|host| drop(host.sh(&format!("sh {SOURCE}/tests/release/unpack.sh")).good()));
             }

@@ -11,6 +11,7 @@ use crate::scenario::{Scenario, one_host};
 pub const ALL: &[Scenario] = &[
     one_host!(the_first_vm_boots_and_the_next_one_starts_from_a_template).also_in_rig(),
     one_host!(warm_vms_share_no_identity_and_no_random_numbers).also_in_rig().warm(),
+    one_host!(vms_from_the_template_of_an_image_share_only_the_image).also_in_rig().long(),
     one_host!(a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm)
         .warm()
         .only_in_rig(),
@@ -43,7 +44,11 @@ fn import_tools(host: Host) {
 }
 
 pub fn is_warm(vm: &serde_json::Value) -> bool {
-    vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
+    has_step(vm, "template")
+}
+
+fn has_step(vm: &serde_json::Value, name: &str) -> bool {
+    vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == name)
 }
 
 /// Starts an idle VM, and returns what `inspect` shows.
@@ -76,6 +81,45 @@ fn the_first_vm_boots_and_the_next_one_starts_from_a_template(host: Host) {
 
 fn warm_vms_share_no_identity_and_no_random_numbers(host: Host) {
     import_tools(host);
+    run_two_that_differ(host);
+    host.blixard(&["rm", "-f", "one", "two"]).good();
+    assert!(!is_warm(&started(host, "cold", &["--cold"])));
+    host.remove("cold");
+    host.blixard(&["image", "rm", "tools"]).good();
+    assert_no_traces();
+}
+
+fn vms_from_the_template_of_an_image_share_only_the_image(host: Host) {
+    host.sh("systemctl unset-environment BLIXARD_AGENT_TEMPLATES && systemctl restart blixard-agent").good();
+    import_tools(host);
+    warm_up(host);
+    for _ in 0..2 {
+        host.blixard(&["run", "--rm", "tools", "touch", "/etc/earlier"]).good();
+    }
+    host.until("journalctl -u blixard-agent | grep 'template of an image made'");
+    run_two_that_differ(host);
+    host.exec("one", &["sh", "-c", "echo one >>/etc/passwd && touch /etc/own && sync"]);
+    let files = "grep -c ^one /etc/passwd; ls /etc/own /etc/earlier 2>/dev/null; true";
+    assert_eq!(["one", "two"].map(|vm| host.exec(vm, &["sh", "-c", files])), ["1\n/etc/own\n", "0\n"]);
+    let address = host.inspect("two")["addresses"][0].take();
+    host.exec("one", &["ping", "-c", "1", "-W", "60", address.as_str().unwrap()]);
+    assert!(["one", "two"].iter().all(|vm| has_step(&host.inspect(vm), "image-template")));
+    // The kernel reports when it mounts the image, and when the VM's own disk replaces the template's.
+    let log = host.exec("two", &["dmesg"]);
+    let line_of = |text| log.lines().position(|line| line.contains(text)).expect(&log);
+    assert!(line_of("(device vda): mounted") < line_of("vdb: detected capacity change"), "{log}");
+    assert!(!host.exec("two", &["cat", "/proc/mounts"]).contains("cached"));
+    // The network services of a whole system need a permanent hardware address, which has the type 0.
+    host.blixard(&["run", "-d", "--wait", "ready", "--name", "system", "tools", "init"]).good();
+    assert!(is_warm(&host.inspect("system")));
+    assert_eq!(host.exec("system", &["cat", "/sys/class/net/eth0/addr_assign_type"]), "0\n");
+    host.exec("system", &["ping", "-c", "1", "-W", "60", address.as_str().unwrap()]);
+    host.blixard(&["rm", "-f", "one", "two", "system"]).good();
+    assert_no_traces();
+}
+
+/// Starts the warm VMs `one` and `two`, and compares their identities.
+fn run_two_that_differ(host: Host) {
     assert!(!host.log().contains("the trial start failed"), "{}", host.log());
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let [one, two] = ["one", "two"].map(|name| {
@@ -97,11 +141,6 @@ fn warm_vms_share_no_identity_and_no_random_numbers(host: Host) {
     for (name, value) in &one {
         assert!(!value.is_empty() && *value != two[name], "both have the {name} {value:?}");
     }
-    host.blixard(&["rm", "-f", "one", "two"]).good();
-    assert!(!is_warm(&started(host, "cold", &["--cold"])));
-    host.remove("cold");
-    host.blixard(&["image", "rm", "tools"]).good();
-    assert_no_traces();
 }
 
 fn read(path: &str) -> String {
@@ -121,7 +160,7 @@ fn a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm(h
     host.remove("asks");
     let ready = || {
         let (log, spares) = (host.log(), host.pids("blixard-spare"));
-        let ready = spares.into_iter().filter(|pid| log.contains(&format!("ready pid={pid} ")));
+        let ready = spares.into_iter().filter(|pid| log.contains(&format!("spare VMM ready pid={pid} ")));
         ready.filter_map(|pid| Some((pid.clone(), page_faults(&pid)?))).collect::<BTreeMap<_, _>>()
     };
     let spares = eventually("a spare is ready", ready, |spares| !spares.is_empty());
