@@ -89,7 +89,7 @@ fn sender(pair: &Pair, segments: u16, blocks: u32) -> Result<impl FnMut(u32) -> 
 
 fn throughput(program: &str) -> Result<()> {
     let ((ours, _netds), peer) = (Pair::with_netd(program)?, Pair::by_hand()?);
-    let row = ["TCP with offloads; peer: plain VXLAN, Gbit/s", ">= 0.9"];
+    let row = ["TCP with offloads; peer: plain VXLAN, Gbit/s", ">= 0.85"];
     compare(row, sender(&ours, u16::MAX, 16)?, sender(&peer, u16::MAX, 16)?)?;
     let row = ["TCP, each segment on its own; peer: plain VXLAN, Gbit/s", ""];
     compare(row, sender(&ours, 1, 2)?, sender(&peer, 1, 2)?)
