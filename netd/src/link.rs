@@ -174,13 +174,16 @@ impl Links {
         self.wait(self.handle.link().change(message).execute(), || format!("bring {name} up"))
     }
 
-    /// Switches an interface off, which removes its routes and neighbours.
+    /// Switches an interface off, which removes its routes and neighbours. It is not an error if it is gone.
     ///
     /// # Errors
     /// See [`LinkError`].
     pub fn down(&self, index: u32, name: &str) -> Result<(), LinkError> {
         let message = LinkUnspec::new_with_ifindex(index).down().build();
-        self.wait(self.handle.link().change(message).execute(), || format!("bring {name} down"))
+        match self.wait(self.handle.link().change(message).execute(), || format!("bring {name} down")) {
+            Err(LinkError::Refused { source, .. }) if is_absent(&source) => Ok(()),
+            result => result,
+        }
     }
 
     /// Sets the largest packet of an interface, in bytes.

@@ -12,6 +12,7 @@ use blixard_vmm_api::config::{MacAddr, NICS_MAX};
 use crate::error::ChangeError;
 use crate::firewall::{Firewall, NicRules, Ports, link_local};
 use crate::interface::{Link, LinkKind};
+use crate::link::Links;
 use crate::naming::{bridge_mac, is_link_local};
 use crate::tap::{self, TapError};
 use crate::{Node, check, connections, naming, ports, sysctl};
@@ -73,7 +74,8 @@ impl Node {
         if result.is_err() && known.is_none() {
             // Return the original error. What cannot be undone now is removed by the next request about this
             // nic.
-            if let Err(error) = self.remove_one_nic(&spec.id) {
+            let released = self.release_one_nic(&spec.id);
+            if let Err(error) = released.and_then(|tap| delete_taps(&self.links, tap.as_slice())) {
                 tracing::warn!(nic = %spec.id, %error, "cannot remove a nic that was only partly created");
             }
         }
@@ -86,26 +88,25 @@ impl Node {
     /// # Errors
     /// The kernel's error.
     pub fn remove_nic(&self, id: &NicId) -> Result<(), ChangeError> {
-        self.release_nic(id).map(drop)
+        delete_taps(&self.links, &self.release_nic(id)?)
     }
 
-    /// Like [`Self::remove_nic`], but TAPs that are switched off may stay until the result is dropped. The
-    /// kernel then waits some 15 ms for RCU, and other requests need not wait with it.
-    pub(crate) fn release_nic(&self, id: &NicId) -> Result<Vec<OwnedFd>, ChangeError> {
+    /// Like [`Self::remove_nic`], but only switches the TAPs off, and returns them for [`delete_taps`].
+    pub(crate) fn release_nic(&self, id: &NicId) -> Result<Vec<Link>, ChangeError> {
         let mut taps = vec![];
         if *id == id.sibling(0) {
             for other in (1..).take(NICS_MAX - 1).map(|index| id.sibling(index)) {
                 let is_known = self.nics.borrow().contains_key(&other);
                 if is_known || self.known_tap(&other)?.is_some() {
-                    taps.extend(self.remove_one_nic(&other)?);
+                    taps.extend(self.release_one_nic(&other)?);
                 }
             }
         }
-        taps.extend(self.remove_one_nic(id)?);
+        taps.extend(self.release_one_nic(id)?);
         Ok(taps)
     }
 
-    fn remove_one_nic(&self, id: &NicId) -> Result<Option<OwnedFd>, ChangeError> {
+    fn release_one_nic(&self, id: &NicId) -> Result<Option<Link>, ChangeError> {
         let link = self.known_tap(id)?;
         self.note_removal(id);
         // This must come first: after an interruption, the agent repeats the request only while the TAP
@@ -118,19 +119,15 @@ impl Node {
             self.redirect_datagrams(&before, &Ports::new())?;
         }
         self.filter.forget_arp(id);
-        let mut tap = None;
-        if let Some(link) = link {
-            tap = tap::open_to_remove(&link.name).filter(|_| self.links.down(link.index, &link.name).is_ok());
-            if tap.is_none() {
-                self.links.remove(link.index, &link.name)?;
-            }
+        if let Some(link) = &link {
+            self.links.down(link.index, &link.name)?;
             // A guest that still runs may have added entries meanwhile.
             self.filter.forget_arp(id);
         }
         // This must come last, because the guest may still run.
         self.set_outbound(id, &Default::default())?;
         self.nics.borrow_mut().remove(id);
-        Ok(tap)
+        Ok(link)
     }
 
     /// The traffic counters of a nic.
@@ -340,6 +337,11 @@ impl Node {
         let own = addresses.iter().filter(|a| a.index == bridge.index && !is_link_local(a));
         Ok(own.map(|address| address.subnet).collect())
     }
+}
+
+/// Deletes the TAPs of released nics. The kernel waits some 15 ms for RCU, so this needs no [`Node`].
+pub(crate) fn delete_taps(links: &Links, taps: &[Link]) -> Result<(), ChangeError> {
+    Ok(taps.iter().try_for_each(|tap| links.remove(tap.index, &tap.name))?)
 }
 
 /// Refuses an address that a nic on a bridge has. That of a routed nic is refused when its route is added.

@@ -62,13 +62,13 @@ pub fn set_address(tap: &impl AsFd, mac: [u8; 6]) -> Result<(), Errno> {
     unsafe { calls::siocsifhwaddr(tap.as_fd().as_raw_fd(), &raw const request) }.map(drop)
 }
 
-/// Sets whether the TAP stays when it is closed (TUNSETPERSIST).
+/// Keeps the TAP when it is closed (TUNSETPERSIST).
 ///
 /// # Errors
 /// The system's error.
-pub fn set_persistent(tap: &impl AsFd, stays: bool) -> Result<(), Errno> {
+pub fn set_persistent(tap: &impl AsFd) -> Result<(), Errno> {
     // SAFETY: the descriptor is open and the argument is a number, not an address.
-    unsafe { calls::tunsetpersist(tap.as_fd().as_raw_fd(), stays.into()) }.map(drop)
+    unsafe { calls::tunsetpersist(tap.as_fd().as_raw_fd(), 1) }.map(drop)
 }
 
 /// Lets only processes of this user, or with CAP_NET_ADMIN, open the TAP (TUNSETOWNER).

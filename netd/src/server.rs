@@ -15,11 +15,11 @@ use tracing::{debug, info, warn};
 use crate::changes::SETTLE_PAUSE;
 use crate::damage::Damage;
 use crate::error::ChangeError;
+use crate::link::Links;
 use crate::mesh::Marks;
-use crate::nft;
 use crate::routing::Router;
 use crate::turn::locked;
-use crate::{Node, changes};
+use crate::{Node, changes, nft, nic};
 
 /// Most connections at a time; a further one waits until one of them ends.
 const CONNECTIONS_MAX: usize = 8;
@@ -172,7 +172,10 @@ fn answer(
             None => Ok((Reply::Done, None)),
         },
         Request::Admit(admission) => locked(node, |node| node.admit(admission)).map(done),
-        Request::RemoveNic { id } => locked(node, |node| node.release_nic(id)).map(drop).map(done),
+        Request::RemoveNic { id } => {
+            let taps = locked(node, |node| node.release_nic(id))?;
+            nic::delete_taps(&Links::connect()?, &taps).map(done)
+        }
         Request::Traffic { id } => Ok((Reply::Traffic(locked(node, |node| node.traffic(id))?), None)),
         Request::Route(update) => Ok((Reply::Routing(router.route(update.clone())?), None)),
         Request::ExportConnections { addresses } => {

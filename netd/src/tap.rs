@@ -49,11 +49,6 @@ pub fn open(name: &str) -> Result<OwnedFd, TapError> {
     open_with(name, None)
 }
 
-/// Opens a TAP so that it is removed when it is closed. Returns `None` if that fails, as when it is in use.
-pub fn open_to_remove(name: &str) -> Option<OwnedFd> {
-    open(name).ok().filter(|tap| raw::set_persistent(tap, false).is_ok())
-}
-
 /// Like [`open`], and sets the hardware address of a new TAP with the very next system call. udev replaces an
 /// address that is still random when it looks at the TAP, even if another one is set in the meantime.
 ///
@@ -80,6 +75,6 @@ pub fn open_with(name: &str, mac: Option<MacAddr>) -> Result<OwnedFd, TapError> 
     raw::set_header_size(&device, HEADER_BYTES).map_err(refused("set the header size"))?;
     // A TAP without an owner can be opened by any user of the host.
     raw::set_owner(&device, nix::unistd::geteuid().as_raw()).map_err(refused("set the owner"))?;
-    raw::set_persistent(&device, true).map_err(refused("set the persistence"))?;
+    raw::set_persistent(&device).map_err(refused("set the persistence"))?;
     Ok(device.into())
 }
