@@ -17,7 +17,7 @@
 //! | `paths` | probes the paths through the mesh, and finds why one is broken | the clock, `doctor` |
 //! | [`background`] | looks after VMs, members and more; runs all tasks | each applied entry, the clock |
 //! | `link` | derives the plans of `blixard-link`, detects NAT | each applied entry, joins |
-//! | `admission` | creates a cluster's authority, asks to join a cluster | requests, the start |
+//! | [`admission`] | creates a cluster's authority, asks to join a cluster | requests, the start |
 //! | `hooks` | calls programs and endpoints of operators | requests, changes of this node's VMs |
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
 //! | [`transfer`] | copies that content between nodes | plans, requests, connections |
@@ -31,7 +31,7 @@
 //! agent's work. The node sends it requests over a Unix socket, as defined in `blixard_agent_api`.
 #![forbid(unsafe_code)]
 
-mod admission;
+pub mod admission;
 pub mod background;
 pub mod byte_stream;
 pub mod disk;
