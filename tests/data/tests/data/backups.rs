@@ -7,6 +7,7 @@ use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, restic_restores_each_backup_and_the_second_reads_only_the_changes),
+    case!(1, the_parts_of_a_node_share_one_lock_and_one_reading_of_the_index),
     case!(1, an_idle_disk_is_not_copied_for_a_backup_or_a_restore_and_its_vm_can_start).long(),
     case!(1, a_target_that_is_away_or_full_fails_the_backup_and_keeps_earlier_ones).long(),
     case!(1, a_changed_byte_is_found_and_the_next_backup_is_sound).long(),
@@ -66,6 +67,34 @@ fn restic_restores_each_backup_and_the_second_reads_only_the_changes(c: &Cluster
     c.good(format!("cmp out.img {}", c.file_of("volumes/data")));
     restore_with_restic(c, &first, "volume-data");
     c.good("cmp out.img first.img");
+}
+
+/// Runs a command, and prints how often files of the index were opened and how many locks were written.
+const COUNT: &str = r#"import ctypes, os, struct, subprocess, sys
+libc, OPEN, MOVED_TO = ctypes.CDLL(None), 0x20, 0x80
+events, counts = libc.inotify_init(), [0, 0]
+for folder, mask in ((b"index", OPEN), (b"locks", MOVED_TO)):
+    libc.inotify_add_watch(events, b"nas/projects/default/" + folder, mask)
+subprocess.run(sys.argv[1:], check=True, stdout=subprocess.DEVNULL)
+data = os.read(events, 1 << 20)
+while data:
+    _, mask, _, length = struct.unpack("iIII", data[:16])
+    counts[mask == MOVED_TO] += len(data[16:16 + length].rstrip(b"\0")) == 64
+    data = data[16 + length:]
+print(*counts)"#;
+
+fn the_parts_of_a_node_share_one_lock_and_one_reading_of_the_index(c: &Cluster) {
+    (0..5).for_each(|number| c.run(format!("--name v{number} img serve")));
+    add_target(c);
+    back_up(c, "project");
+    c.until("[ -z \"$(ls nas/projects/default/locks)\" ]");
+    let files: u32 = c.good("ls nas/projects/default/index | wc -l").parse().unwrap();
+    let counts = c.good(format!("python3 -c '{COUNT}' blixard backup create project"));
+    let (reads, locks) = counts.split_once(' ').unwrap();
+    assert_eq!(locks, "2", "one for the parts and one for the manifest");
+    // The manifest also reads what the parts have added.
+    assert!((2 * files..=2 * files + 5).contains(&reads.parse().unwrap()), "{reads} reads of {files} files");
+    c.good(format!("{} check --no-lock --read-data", restic("nas")));
 }
 
 /// Waits until `blixard-backup` has a file open whose path matches, and returns `/proc/PID/fd/NUMBER`.
