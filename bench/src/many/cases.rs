@@ -33,7 +33,7 @@ fn vms(it: &mut Session<'_>) -> Result<(), RaftError> {
     it.gets(One, &["/v1/projects/default/vms?limit=1", "/v1/projects/default/vms/vm-0", "/v1/health"])?;
     it.gets(One, &["/v1/nodes", "/v1/projects", "/v1/projects/default/applications", "/v1/anomalies"])?;
     it.changes(One, &["run -d --name new -m 64M img", "restart new", "stop new", "rm new"])?;
-    it.changes(All, &["pause vm-*", "unpause vm-*", "update -l a=b vm-*", "restart vm-*", "stop vm-*"])?;
+    it.changes(All, &["update -l a=b vm-*", "restart vm-*", "stop vm-*"])?;
     it.changes(All, &["start vm-*", "rm -f vm-*"])
 }
 
@@ -42,7 +42,7 @@ fn storage(it: &mut Session<'_>) -> Result<(), RaftError> {
     it.creates("volume create --size 16M v-#")?;
     it.reads(All, &["volume ls", "volume inspect v-*"])?;
     it.reads(One, &["volume inspect v-0"])?;
-    it.changes(One, &["run -d -v v-0:/data --name user img", "rm -f user"])?;
+    it.changes(One, &["run -d --name user -v v-0:/data img", "rm -f user"])?;
     it.changes(All, &["volume rm v-*"])?;
     it.at_most(1000);
     it.creates("snapshot vm-0 s-#")?;

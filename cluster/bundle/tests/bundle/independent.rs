@@ -79,6 +79,10 @@ fn twenty_services_change_and_stop_together_and_apart_from_one_that_depends_on_t
         set_health(&host, &vm, if is_bad { HealthState::Unhealthy } else { HealthState::Healthy });
     }
     assert_eq!(client.wait(), 1);
+    host.fails(
+        "blixard rollout status shop",
+        "earlier configuration again. These VMs have failed too: shop-s4-1",
+    );
     assert_eq!(["new", "newer"].map(|it| count(&host, "/spec/command/0", it)), [3, 18]);
 
     host.agent.set_manner(Manner::Manual);

@@ -162,11 +162,13 @@ pub async fn stopped(
     if waiting.no_wait {
         return Ok(());
     }
+    let mut last = None;
     // A fork that has not started stays suspended.
     if !ended(view) && view.start > 0 {
         let time = waiting.timeout.unwrap_or(DONE_TIME) + grace(view, seconds);
-        vm.wait(&["stopped", "failed"], Some(time)).await?;
+        last = Some(vm.wait(&["stopped", "failed"], Some(time)).await?);
     }
+    let view = last.as_ref().unwrap_or(view);
     await_auto_removal(context, view, waiting.timeout.unwrap_or(AUTO_REMOVE_TIME)).await;
     Ok(())
 }

@@ -303,10 +303,14 @@ fn vms_that_depend_on_each_other_share_a_node_and_others_are_spread() {
     let file = format!("{FILE}  other: {{image: other, replicas: 2}}\n");
     let (code, _, err) = run(folder.path(), &file, &["apply"]);
     assert!(code == 0 && !err.contains("Warning"), "{err}");
-    assert_eq!(node.lock().unwrap().places(), ["a", "a", "a", "b", "a"]);
+    let place =
+        |name: &str| node.lock().unwrap().vms.iter().find(|vm| vm["name"] == name).unwrap()["node"].clone();
+    assert_eq!(["app-1", "app-2"].map(place), ["db"; 2].map(place));
+    let is_free = |vm: &&serde_json::Value| vm["spec"]["placement"]["constraints"].get(0).is_none();
+    assert_eq!(node.lock().unwrap().vms.iter().filter(is_free).count(), 3, "db and the others");
     assert_eq!(run(folder.path(), &file, &["diff"]), (0, String::new(), String::new()));
     assert_eq!(code_out_err_of(folder.path(), &["scale", "app=3"]).0, 0);
-    assert_eq!(node.lock().unwrap().places()[5], "a");
+    assert_eq!(place("app-3"), place("db"));
 }
 
 #[test]

@@ -173,7 +173,6 @@ fn a_run_shows_both_outputs_byte_for_byte_and_ends_with_the_exit_code_of_the_wor
         answer("200 OK", &vm("running", "")),
         format!("{upgraded}{stream}"),
         answer("200 OK", &ended),
-        answer("200 OK", &ended),
         answer("202 Accepted", &ended),
         refusal("404 Not Found", "not_found"),
     ];
@@ -181,7 +180,7 @@ fn a_run_shows_both_outputs_byte_for_byte_and_ends_with_the_exit_code_of_the_wor
     assert_eq!((code, out.as_str(), err.as_str()), (3, "said\0\r\n", "wrong\n"));
     let all = format!("/v1/projects/default/vms/{ID}");
     assert_eq!(asked[2], format!("POST {all}:exec"));
-    assert_eq!(asked[5], format!("DELETE {all}?force=true&volumes=true"));
+    assert_eq!(asked[4], format!("DELETE {all}?force=true&volumes=true"));
 }
 
 #[test]
@@ -189,7 +188,7 @@ fn a_run_that_ended_before_it_could_be_followed_shows_what_was_recorded() {
     let ended = || answer("200 OK", &vm("stopped", r#","workload":{"code":3},"exit":{"kind":"power_off"}"#));
     let created = || answer("201 Created", &vm("pending", ""));
     let (out, err) = (answer("200 OK", "said\n"), answer("200 OK", "wrong\n"));
-    let ((code, out, err), asked) = with(vec![created(), ended(), out, err, ended()], &["run", "img"]);
+    let ((code, out, err), asked) = with(vec![created(), ended(), out, err], &["run", "img"]);
     assert_eq!((code, out.as_str(), err.as_str()), (3, "said\n", "wrong\n"));
     assert!(asked[2].ends_with(":logs?follow=false&stream=stdout"), "{asked:?}");
 

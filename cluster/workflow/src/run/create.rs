@@ -88,7 +88,8 @@ impl Runner<'_> {
                     let waits = ids.len() > 1 && lists.spreads().await?;
                     let _turn = if waits { Some(turn.lock().await) } else { None };
                     let _place = all.places.acquire().await;
-                    self.submit_new(request, creation, at_disk.clone()).await?
+                    let has_choice = at_disk.is_some() && lists.nodes().await?.len() != 1;
+                    self.submit_new(request, creation, at_disk.clone().filter(|_| has_choice)).await?
                 }
             };
         let is_at_disk = at_disk.is_some_and(|at_disk| view.spec.placement.constraints.contains(&at_disk));

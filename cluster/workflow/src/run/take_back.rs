@@ -20,8 +20,10 @@ const TRIES_MAX: usize = 8;
 impl Runner<'_> {
     /// Ends a rollout that has failed: gives all VMs on trial their earlier configuration.
     pub(super) async fn take_back(&self, progress: &Progress, mut error: RolloutError) -> Advance {
-        let failed =
-            progress.finished().find(|(_, result)| *result == StepResult::Failed).map(|(step, _)| step);
+        // The error is that of the first one.
+        let mut failed =
+            progress.finished().filter(|(_, result)| *result == StepResult::Failed).map(|it| it.0);
+        let (failed, others) = (failed.next(), Vec::from_iter(failed.map(|step| step.name.as_str())));
         let mut advance = Advance { has_ended: true, ..Advance::default() };
         let lists = Lists::new(self);
         let work: Vec<_> =
@@ -61,12 +63,15 @@ impl Runner<'_> {
             if let Some(Step { name, task: Task::Vm(of, VmTask::Verify | VmTask::VerifyChange), .. }) = failed
                 && of == id
             {
-                let (cause, others) = (&error.body.message, self.unchanged_others(name, progress));
+                let (cause, left) = (&error.body.message, self.unchanged_others(name, progress));
                 error.body.message =
-                    format!("VM {name:?} does not work after the change: {cause}. {outcome}{others}");
+                    format!("VM {name:?} does not work after the change: {cause}. {outcome}{left}");
                 error.body.suggestion =
                     Some(format!("blixard logs {name}; correct the file, and apply it again"));
             }
+        }
+        if !others.is_empty() && failed.is_some_and(Step::is_verification) {
+            error.body.message += &format!(". These VMs have failed too: {}", others.join(", "));
         }
         Advance { error: Some(error), ..advance }
     }
