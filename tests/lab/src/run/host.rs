@@ -16,7 +16,7 @@ use crate::FOLDER;
 use crate::mounts::{self, bind, bind_read_only, link, write};
 use crate::options::{Options, Stage};
 
-/// The lab's cgroups have no controllers, and its VMM cannot wait as a spare.
+/// The lab's cgroups have no controllers, and its VMM prepares nothing as a spare.
 pub const AGENT_SETTINGS: &str = "BLIXARD_AGENT_NO_LIMITS=true BLIXARD_AGENT_SPARE_VMMS=0";
 
 /// These capabilities act on the whole machine. Without them, a test cannot change it by accident.
