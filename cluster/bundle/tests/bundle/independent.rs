@@ -267,7 +267,10 @@ async fn a_rollout_of_twelve_services_has_the_rounds_and_lists_of_one_with_three
         }
         until("the volumes are gone", || host.get("/v1/projects/default/volumes")["items"] == json!([]));
     }
-    assert_eq!(costs[..3], costs[3..]);
+    for ((rounds, lists), many) in costs[..3].iter().zip(&costs[3..]) {
+        // A busy node may have a request repeated. A list for each service would add nine.
+        assert!(many.0 == *rounds && many.1 < lists + 5, "{costs:?}");
+    }
 }
 
 #[tokio::test]

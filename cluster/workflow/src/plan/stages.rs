@@ -51,13 +51,14 @@ pub(super) fn of_plan<'a, 'p>(wanted: &'p ApplicationSpec, plan: &'a Plan<'p>) -
     let mut stages = BTreeMap::<Stage, Vec<Changed<'_, '_>>>::new();
     for (number, service) in (1..).zip(&wanted.services) {
         let changes = planned.get(&service.name).map(|changes| changes.as_slice()).unwrap_or_default();
-        let Claims { gives, takes } = Claims::of(service, changes);
+        let has_new_balancer = plan.balancers.changed.contains_key(&service.name);
+        let Claims { gives, takes } = Claims::of(service, changes, has_new_balancer);
         let rivals = takes.iter().filter_map(|it| given.get(it));
         let rivals = rivals.chain(gives.iter().filter_map(|it| taken.get(it)));
         let needed = service.after.iter().filter_map(|it| Some(places.get(&it.service)?.next(it.until)));
         let mut stage = rivals.map(|it| it.next(Until::Ready)).chain(needed).max().unwrap_or_default();
         // The failure of another service would leave its balancer leading to the old ports of its VMs.
-        if plan.balancers.changed.contains_key(&service.name) {
+        if has_new_balancer {
             stage.alone = number;
         }
         for (claims, known) in [(gives, &mut given), (takes, &mut taken)] {
@@ -75,6 +76,8 @@ pub(super) fn of_plan<'a, 'p>(wanted: &'p ApplicationSpec, plan: &'a Plan<'p>) -
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Claim {
     Port(u16),
+    /// Whatever port a balancer loses when it changes.
+    AnyPort,
     Volume(String),
     Address(IpAddr),
     /// A free address of this network. That of a VM is free while the VM is replaced.
@@ -90,7 +93,7 @@ struct Claims {
 }
 
 impl Claims {
-    fn of(service: &ServiceSpec, changes: &[VmChange<'_>]) -> Self {
+    fn of(service: &ServiceSpec, changes: &[VmChange<'_>], has_new_balancer: bool) -> Self {
         let (mut claims, wanted) = (Self::default(), held(&service.spec, &service.attachments));
         for VmChange { action, .. } in changes {
             match action {
@@ -101,8 +104,15 @@ impl Claims {
                 Action::Replace(view, _) => claims.change(service, &wanted, view, true),
             }
         }
+        let is_port = |it: &&Claim| matches!(it, Claim::Port(_));
+        if has_new_balancer {
+            claims.gives.insert(Claim::AnyPort);
+            claims.takes.extend(wanted.iter().filter(is_port).cloned());
+        }
+        let ports = Vec::from_iter(claims.takes.iter().filter(is_port).cloned());
+        claims.takes.extend((!ports.is_empty()).then_some(Claim::AnyPort));
         // The order also decides which of two services gets a port out of a range.
-        claims.gives.extend(claims.takes.iter().filter(|it| matches!(it, Claim::Port(_))).cloned());
+        claims.gives.extend(ports);
         claims
     }
 
