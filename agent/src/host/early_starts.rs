@@ -46,7 +46,9 @@ impl Core {
     fn at_most_starts(&self, new: &VmPlan, host: &HostPlan) -> bool {
         let boots = new.run == Run::Running && new.fork.is_none() && new.standby.is_none();
         let Some(old) = self.planned.get(&new.vm) else {
-            return boots && !new.has_volume && !self.vms.contains_key(&new.vm);
+            let is_new =
+                !new.has_volume && !self.vms.contains_key(&new.vm) && !self.removed.contains(&new.vm);
+            return boots && is_new;
         };
         let has_ended = self.recorded(new.vm).and_then(|it| it.ended_start()) == Some(old.start);
         let is_same_vm = (old.epoch, &old.project) == (new.epoch, &new.project);
@@ -60,8 +62,8 @@ impl Core {
         let entry = self.vms.get(&vm).filter(|entry| self.has_unconfirmed_plan && !entry.vmm.is_running());
         entry.and_then(|entry| entry.recorded.as_ref()).is_some_and(|recorded| match self.planned.get(&vm) {
             Some(plan) => plan.epoch == recorded.epoch && plan.start < recorded.begun_start(),
-            // The plan that drops a VM is stored with its name.
-            None => !self.names.contains_key(&vm),
+            // The plan that drops a VM is stored with its name, if that was known.
+            None => !self.names.contains_key(&vm) && !self.removed.contains(&vm),
         })
     }
 

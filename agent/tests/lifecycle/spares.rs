@@ -195,11 +195,12 @@ pub fn blanks() {
 
 pub fn memory() {
     let meminfo = tempfile::NamedTempFile::new().unwrap();
-    let set_available = |mib: u32| {
-        let text = format!("MemTotal: {} kB\nMemAvailable: {:9} kB\n", 512 << 10, mib << 10);
+    let set_memory = |total_mib: u32, available_mib: u32| {
+        let text =
+            format!("MemTotal: {:9} kB\nMemAvailable: {:9} kB\n", total_mib << 10, available_mib << 10);
         std::os::unix::fs::FileExt::write_all_at(meminfo.as_file(), text.as_bytes(), 0).unwrap();
     };
-    set_available(500);
+    set_memory(512, 500);
     let none = None::<&str>;
     nix::mount::mount(Some(meminfo.path()), "/proc/meminfo", none, nix::mount::MsFlags::MS_BIND, none)
         .unwrap();
@@ -210,14 +211,23 @@ pub fn memory() {
         let pids = (0..log.matches("blank VMM ready").count()).map(|number| blank(&agent, number));
         pids.filter(|pid| !vmms.contains(pid) && !line(*pid, "cmdline", "").is_empty()).count()
     };
-    // Each start asks for a spare. None is made while processors are busy with starts.
-    let vms: Vec<_> = (1..=12).map(|number| vm(number, "a")).collect();
+    let mut vms: Vec<_> = (1..=12).map(|number| vm(number, "a")).collect();
     agent.client.apply(plan(1, &vms)).unwrap();
     vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Running)));
-    // 2 % are 10 MiB, and a spare counts as more than 2 MiB.
-    agent.wait_for_log("ending spare VMMs");
-    until("the spares fit", || (1..=4).contains(&agent_spares()));
-    set_available(200);
+    // Each start asks for a spare, which counts as more than 2 MiB.
+    until("the spares fit into 10 MiB", || (1..=4).contains(&agent_spares()));
+    set_memory(100, 500);
+    until("no spare fits into 2 MiB", || agent_spares() == 0);
+
+    set_memory(512, 500);
+    // The agent may not have read that yet.
+    while agent_spares() == 0 {
+        vms.push(vm(vms.len() as u128 + 1, "a"));
+        run(&agent, vms.len() as u64, &vms);
+        std::thread::sleep(Duration::from_millis(500));
+        assert!(vms.len() < 100, "there is no spare again");
+    }
+    set_memory(512, 200);
     until("the spares have made room for VMs", || agent_spares() == 0);
 }
 
