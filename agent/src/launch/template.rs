@@ -63,8 +63,8 @@ impl Guests<'_> {
     }
 
     /// Starts a guest from the state and memory of the template, and tracks which pages it writes. Its
-    /// second disk must have an empty ext4 file system, and so must its first unless that is the shape's image.
-    /// `working_set` is the result of an earlier trial.
+    /// second disk must have an empty ext4 file system, and so must its first unless that is the shape's
+    /// image. `working_set` is the result of an earlier trial.
     ///
     /// # Errors
     /// See [`LaunchError`]; no process is left then.
@@ -123,8 +123,8 @@ impl Guests<'_> {
         }
     }
 
-    /// A machine whose devices are in the same order as those of a VM. In a trial, [`TEMPLATE_WORD`] gives the
-    /// VMM the process name of a template.
+    /// A machine whose devices are in the same order as those of a VM. In a trial, [`TEMPLATE_WORD`] gives
+    /// the VMM the process name of a template.
     fn machine(&self, source: &[&str]) -> VmConfig {
         let shape = self.shape;
         let ids: Vec<String> = (0..shape.disks.len()).map(|number| self.disk_id(number)).collect();
