@@ -103,7 +103,7 @@ pub struct Host {
     pub init: Result<GuestInit, String>,
     /// Client of netd, for networks and nics.
     pub netd: NetdClient,
-    /// Removals of nics share this, and an update has it alone, because netd would create a removed nic again.
+    /// Removals of nics share this. An update has it alone, because netd would create a removed nic again.
     pub(crate) nic_change: RwLock<()>,
     /// Waits for the events and the end of VMMs.
     pub watch: Watch,
