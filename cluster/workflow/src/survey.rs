@@ -17,7 +17,7 @@ use crate::error::{Error, Kind, unless};
 use crate::plan::compare::{Plan, unmounted};
 use crate::plan::present::{Images, Present};
 use crate::plan::steps::Facts;
-use crate::upgrade::NodeLoss;
+use crate::upgrade::{NodeLoss, may_meet_old_leader};
 use crate::{owner, revision};
 
 /// What exists. Each kind takes one request.
@@ -91,6 +91,9 @@ pub async fn facts(
     };
     if !plan.leaving().is_empty() {
         facts.node_loss = NodeLoss::ask(client).await?;
+    }
+    if plan.services.len() > 1 {
+        facts.one_service_at_a_time = may_meet_old_leader(client).await?;
     }
     let new = plan.new_vms();
     if !new.is_empty() {

@@ -37,6 +37,11 @@ impl NodeLoss {
     }
 }
 
+/// Whether a node of 0.2.0 may take over the rollout. It gives all new VMs of a round the node of the first.
+pub(crate) async fn may_meet_old_leader(client: &Client) -> Result<bool, ClientError> {
+    Ok(NodeLoss::ask(client).await?.level == UNCONVERTED_LEVEL)
+}
+
 /// A specification as 0.1.0 wrote it, unless that would lose a field other than the origin of its sizes.
 /// Stored digests of jobs and stored revisions have this form, and are compared with new ones.
 pub(crate) fn stored_form(spec: &VmSpec) -> VmSpec {

@@ -62,6 +62,8 @@ pub(super) fn together(tasks: impl IntoIterator<Item = (String, Task)>) -> Vec<S
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Tie {
     Application,
+    /// The services that `depends_on` links in a cluster without the mesh, by the number of their group.
+    Linked(usize),
     /// The services that share files with each other, by the number of their group.
     Files(usize),
     /// Ports on a loopback address prefer the node of any earlier VM or volume.

@@ -44,7 +44,11 @@ pub fn by_dependencies(wanted: &ApplicationSpec) -> HashMap<&str, Stage> {
 pub(super) type Changed<'a, 'p> = (&'p ServiceSpec, &'a [VmChange<'p>]);
 
 /// All services of a plan in their stages. Services that claim the same thing keep the order of the file.
-pub(super) fn of_plan<'a, 'p>(wanted: &'p ApplicationSpec, plan: &'a Plan<'p>) -> Vec<Vec<Changed<'a, 'p>>> {
+pub(super) fn of_plan<'a, 'p>(
+    wanted: &'p ApplicationSpec,
+    plan: &'a Plan<'p>,
+    needs_own_stage: impl Fn(Changed<'a, 'p>) -> bool,
+) -> Vec<Vec<Changed<'a, 'p>>> {
     let planned: HashMap<_, _> = plan.services.iter().map(|(it, changes)| (&it.name, changes)).collect();
     let mut places = HashMap::<&String, Stage>::new();
     let (mut given, mut taken) = (HashMap::<Claim, Stage>::new(), HashMap::<Claim, Stage>::new());
@@ -58,7 +62,7 @@ pub(super) fn of_plan<'a, 'p>(wanted: &'p ApplicationSpec, plan: &'a Plan<'p>) -
         let needed = service.after.iter().filter_map(|it| Some(places.get(&it.service)?.next(it.until)));
         let mut stage = rivals.map(|it| it.next(Until::Ready)).chain(needed).max().unwrap_or_default();
         // The failure of another service would leave its balancer leading to the old ports of its VMs.
-        if has_new_balancer {
+        if has_new_balancer || needs_own_stage((service, changes)) {
             stage.alone = number;
         }
         for (claims, known) in [(gives, &mut given), (takes, &mut taken)] {
@@ -97,9 +101,15 @@ impl Claims {
         let (mut claims, wanted) = (Self::default(), held(&service.spec, &service.attachments));
         for VmChange { action, .. } in changes {
             match action {
-                Action::Create | Action::Start(_) => {
+                Action::Create => {
                     claims.takes.extend(wanted.iter().cloned().chain([Claim::Room]));
+                    // A fixed address is free until its VM exists.
+                    for nic in service.attachments.nics(&service.spec) {
+                        let side = if nic.address.is_some() { &mut claims.gives } else { &mut claims.takes };
+                        side.insert(Claim::AddressIn(nic.network));
+                    }
                 }
+                Action::Start(_) => claims.takes.extend(wanted.iter().cloned().chain([Claim::Room])),
                 Action::Change(view, _) => claims.change(service, &wanted, view, false),
                 Action::Replace(view, _) => claims.change(service, &wanted, view, true),
             }

@@ -21,7 +21,7 @@ use super::present::Present;
 use super::rounds::{Leaders, Part, Round, Rounds, Tie, together};
 use super::sharing::{self, has_local_port};
 use super::stages::{self, Changed};
-use super::{anonymous, inherit, jobs};
+use super::{anonymous, inherit, jobs, links};
 use crate::exit::{ended, runs, works};
 use crate::upgrade::NodeLoss;
 
@@ -36,6 +36,8 @@ pub struct Facts {
     pub earlier_disks: Vec<VolumeView>,
     /// Kept disks use a part of the quota, so VMs that have fitted before may no longer fit.
     pub kept_disks_count: bool,
+    /// No two services may share a round.
+    pub one_service_at_a_time: bool,
     /// The time for new ids, in milliseconds of Unix time.
     pub now_ms: u64,
     /// Random bits for new ids.
@@ -237,7 +239,8 @@ impl<'a> List<'a> {
         let (wanted, mut begun) = (&self.order.application, vec![]);
         let planned: HashSet<&String> = plan.services.iter().map(|(service, _)| &service.name).collect();
         let mut new = NewVms::of(wanted, self.present);
-        for stage in stages::of_plan(wanted, plan) {
+        let stages = stages::of_plan(wanted, plan, |changed| self.needs_own_stage(changed));
+        for stage in stages {
             let mut rounds = Rounds::default();
             self.dependencies(&stage, &planned, &mut rounds);
             new.leaders = Leaders::default();
@@ -264,6 +267,22 @@ impl<'a> List<'a> {
             self.steps.extend(rounds.into_steps());
         }
         self.together(begun.into_iter().map(|(name, id)| (name, Task::Vm(id, VmTask::AwaitReady))));
+    }
+
+    /// If a replacement is only complete in a later round, the failure of another service would leave it down.
+    fn needs_own_stage(&self, (service, changes): Changed<'_, '_>) -> bool {
+        let is_slow = |change: &VmChange<'_>| match change.action {
+            Action::Replace(old, _) => !service.files.is_empty() || self.renews_volume(service, old),
+            _ => false,
+        };
+        self.facts.one_service_at_a_time || changes.iter().any(is_slow)
+    }
+
+    fn renews_volume(&self, service: &ServiceSpec, old: &VmView) -> bool {
+        let options = &self.order.options;
+        options.renew_anonymous
+            && options.selects(&service.name)
+            && self.present.volumes.contains_key(&anonymous::volume_of(&old.name))
     }
 
     /// Waits for what the services of a stage depend on, once for all of them.
@@ -299,6 +318,7 @@ impl<'a> List<'a> {
         let (is_first, spreads) = (std::mem::take(&mut all.is_first), self.present.spreads());
         let ties = [
             (together && (!spreads || !disks.is_empty())).then_some(Tie::Application),
+            all.linked.get(&service.name).copied().filter(|_| !spreads).map(Tie::Linked),
             all.sharers.get(&service.name).copied().map(Tie::Files),
             has_local_port(&service.attachments).then_some(Tie::LocalPorts),
         ];
@@ -401,9 +421,7 @@ impl<'a> List<'a> {
             add(Part::Prepare, name, Task::Vm(id, VmTask::PrepareReplacement(old.id)));
         }
         add(Part::Change, name, Task::Vm(old.id, VmTask::Remove(disk)));
-        let renews = options.renew_anonymous
-            && options.selects(&service.name)
-            && self.present.volumes.contains_key(&volume);
+        let renews = self.renews_volume(service, old);
         if renews {
             add(Part::RenewVolume, &volume, Task::RenewVolume(self.new_volume(&volume)));
         }
@@ -423,6 +441,8 @@ struct NewVms<'a> {
     /// A VM of each service.
     models: HashMap<&'a String, &'a VmView>,
     sharers: HashMap<&'a String, usize>,
+    /// The groups of an application file, by service.
+    linked: HashMap<&'a String, usize>,
     /// Those of the present stage.
     leaders: Leaders,
 }
@@ -430,7 +450,11 @@ struct NewVms<'a> {
 impl<'a> NewVms<'a> {
     fn of(wanted: &'a ApplicationSpec, present: &'a Present) -> Self {
         let models = present.vms.iter().rev().filter_map(|vm| Some((vm.spec.labels.get(SERVICE)?, vm)));
+        let groups = if wanted.together { vec![] } else { links::groups(wanted) };
+        let linked =
+            (0..).zip(groups).flat_map(|(at, group)| group.into_iter().map(move |it| (&it.name, at)));
         Self {
+            linked: linked.collect(),
             is_first: present.vms.is_empty(),
             models: models.collect(),
             sharers: sharing::groups(wanted),
