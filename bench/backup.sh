@@ -1,6 +1,7 @@
 #!/bin/sh
 # Backs up a volume to a folder and restores it with `blixard backup`, in turns with restic. It runs a node and
-# an agent in namespaces, and needs root. RUNS=N sets the number of samples, and MIB=N the data on the volume.
+# an agent in namespaces, and needs root and /dev/kvm. It also repeats the backups of projects with 10 and 100
+# VMs. RUNS=N sets the number of samples, and MIB=N the data on the volume.
 #   backup.sh FOLDER-OF-PROGRAMS
 set -eu
 programs=$(cd "$1" && pwd) runs=${RUNS:-3} mib=${MIB:-2048}
@@ -14,7 +15,7 @@ fi
 . "$(dirname "$0")/samples.sh"
 folder=$3
 cd "$folder"
-export PATH="$programs:$PATH" BLIXARD_HOST="$folder/node.sock"
+export PATH="$programs:$PATH" BLIXARD_HOST="unix://$folder/node.sock"
 export RESTIC_PASSWORD=benchmark RESTIC_REPOSITORY="$folder/restic" RESTIC_CACHE_DIR="$folder/cache"
 
 start_services() {
@@ -23,7 +24,7 @@ start_services() {
     chmod +x timed
     blixard-agent --state "$folder/agent" --run "$folder/run" --no-cgroup --templates 0 >agent.log 2>&1 &
     BLIXARD_BACKUP_PROGRAM=$folder/timed blixard-node --state "$folder/node" --agent "$folder/run/agent.sock" \
-        --socket "$BLIXARD_HOST" --name bench >node.log 2>&1 &
+        --socket "$folder/node.sock" --name bench >node.log 2>&1 &
     for _ in $(seq 60); do
         sleep 1
         ! blixard volume create --node bench --size 16M empty >create.log 2>&1 || return 0
@@ -72,10 +73,10 @@ small_volume() {
 
 large_volume() {
     measure blixard -q backup create volume:large
-    add "first backup of $mib MiB, s" 1.1 0 "$seconds"
+    add "first backup of $mib MiB, s" 0.5 0 "$seconds"
     add "memory of a backup, MiB; peer: a tenth of the data" 2 0 "$memory"
     measure blixard -q backup restore volume:large --as copy
-    add "restore, s" 1.1 0 "$seconds"
+    add "restore, s" 0.5 0 "$seconds"
     blixard -q volume export copy | cmp - large
     blixard -q volume rm copy >/dev/null
 }
@@ -83,14 +84,34 @@ large_volume() {
 peer() {
     restic init >/dev/null
     measure restic backup large
-    add "first backup of $mib MiB, s" 1.1 1 "$seconds"
+    add "first backup of $mib MiB, s" 0.5 1 "$seconds"
     # Blixard flushes the restored disk too.
     measure sh -c 'restic restore latest --target restored && sync restored/large'
-    add "restore, s" 1.1 1 "$seconds"
+    add "restore, s" 0.5 1 "$seconds"
     rm -rf "$RESTIC_REPOSITORY" "$RESTIC_CACHE_DIR" restored
 }
 
+# make_project COUNT: the guests of these VMs end at once, and their disks stay.
+make_project() {
+    for number in $(seq "$1"); do
+        blixard -q --project "p$1" run -d --wait ready --cold --name "v$number" --kernel bench-small \
+            --network none bench-small true >/dev/null
+    done
+}
+
+unchanged_projects() {
+    for count in 100 10; do
+        blixard -q --project "p$count" backup create project >/dev/null
+        measure blixard -q --project "p$count" backup create project
+        add "unchanged backup of 100 VMs, ms per VM; peer: of 10" 1 $((count == 10)) \
+            "$(awk "BEGIN { print $seconds * 1000 / $count }")"
+    done
+}
+
 start_services
+blixard-bench --out "$folder/start" start --runs 0 --rounds 0 --network none >/dev/null
+make_project 10
+make_project 100
 make_volume large "$mib"
 make_volume small $((mib / 10))
 # An import may change the file system, and both sides must get the same bytes.
@@ -99,6 +120,7 @@ for _ in $(seq "$runs"); do
     with_new_target small_volume
     with_new_target large_volume
     peer
+    with_new_target unchanged_projects
 done
 restic version
 show
