@@ -19,6 +19,8 @@ use crate::table::{machine, say, write_json};
 
 /// Number of clients that create the VMs.
 const CLIENTS: u64 = 16;
+/// How often a client asks for the same VM.
+const ATTEMPTS: u32 = 10;
 /// Longest wait for all VMs to run.
 const RUN_MAX: Duration = Duration::from_secs(300);
 /// How long the process is idle before its memory is read. In this time caches are flushed and reports
@@ -232,7 +234,9 @@ pub fn create_vms(
                 json!({"image": "img", "memory_mib": 64, "disk_mib": 64, "env": env, "placement": placement});
             let body =
                 json!({"id": ulid(u128::from(number) + 1), "name": format!("vm-{number}"), "spec": spec});
-            http.expect("POST", VMS, body.to_string().as_bytes()).map(drop)
+            // A busy cluster may elect another leader. The id makes a repetition harmless.
+            let mut create = || http.expect("POST", VMS, body.to_string().as_bytes()).map(drop);
+            (1..ATTEMPTS).fold(create(), |result, _| result.or_else(|_| create()))
         })
     };
     std::thread::scope(|scope| {
