@@ -89,6 +89,11 @@ impl Shape {
         Self { image: Some((plan.image, plan.image_fs.clone())), ..self.clone() }
     }
 
+    /// The same shape for the VMs of all images.
+    pub fn without_image(&self) -> Self {
+        Self { image: None, ..self.clone() }
+    }
+
     /// The content of its kernel.
     pub fn kernel_plan(&self) -> KernelPlan {
         KernelPlan { kernel: self.kernel, initramfs: self.initramfs, modules: self.modules }

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use blixard_util::locks::ignore_poison;
 use nix::errno::Errno;
@@ -22,6 +22,8 @@ const CHUNK: usize = 256 << 10;
 /// A complete template.
 #[derive(Debug)]
 pub struct Template {
+    /// How long its boot and its trial starts took.
+    pub made_in: Duration,
     /// State and memory.
     files: [File; 2],
     stamps: [Stamp; 2],
@@ -59,6 +61,7 @@ impl Template {
         let bytes = (state.metadata()?.blocks() + memory.metadata()?.blocks()) * 512;
         let stamps = [stamp(state)?, stamp(memory)?];
         Ok(Self {
+            made_in: Duration::ZERO,
             stamps,
             checksum: checksum(&files)?,
             bytes,

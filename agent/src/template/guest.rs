@@ -65,16 +65,15 @@ pub(super) fn with_content(
     Ok(disks)
 }
 
-/// Waits until the guest of a VMM is ready, sends a request with `ask`, and ends the VMM. `limit` is the
-/// time for both the wait and the request.
+/// Waits until the guest of a VMM is ready, sends a request with `ask`, and ends the VMM. The deadline is
+/// for both the wait and the request.
 pub(super) fn when_ready(
     vmm: &JailedProcess,
     folder: &Path,
-    limit: Duration,
+    deadline: Instant,
     operation: &'static str,
     ask: impl FnOnce(&VmmCall, Instant) -> Result<(), CallError>,
 ) -> Result<(), MakeError> {
-    let deadline = Instant::now() + limit;
     let asked = VmmCall::connect(folder).and_then(|call| {
         call.wait_until_ready(deadline)?;
         // The first connection carries events, which could be taken for the reply.

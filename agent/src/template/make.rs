@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
@@ -31,6 +31,9 @@ use crate::vmm_call::CallError;
 const ID: VmId = VmId::from_u128(0);
 /// How long the guest may take to boot and to be copied.
 const TIME_MAX: Duration = Duration::from_secs(600);
+/// The template of an image may take this many times as long as the one for all images, and at least this
+/// time. Its guest reads what a project has chosen, while the templates of all projects wait.
+const IMAGE_TIME: (u32, Duration) = (4, Duration::from_secs(10));
 
 fn folder(host: &Host) -> PathBuf {
     host.config.run.join("template")
@@ -83,7 +86,8 @@ fn boot_and_run_trial(
     slot: Slot,
     mut jail: Jail<'_>,
 ) -> Result<Template, MakeError> {
-    let folder = folder(host);
+    let (folder, begin) = (folder(host), Instant::now());
+    let deadline = shape.image.as_ref().map(|_| begin + time_for_image(host, shape));
     durable::folder_for_data(&folder).map_err(failed("create the folder of the template"))?;
     if let Some(tree) = cgroups(host) {
         let file_bytes = shape.template_bytes();
@@ -91,15 +95,30 @@ fn boot_and_run_trial(
         jail.cgroup = Some(tree.open_leaf(ID)?);
     }
     let guests = Guests { guest: (ID, slot), shape, folder: &folder, jail };
-    let mut template = Template::new(boot_and_copy(host, &guests)?).map_err(failed("store the template"))?;
-    if let Err(error) = trial::add_working_set(&host.store, &guests, &mut template) {
+    let files = boot_and_copy(host, &guests, deadline)?;
+    let mut template = Template::new(files).map_err(failed("store the template"))?;
+    if let Err(error) = trial::add_working_set(&host.store, &guests, &mut template, deadline) {
+        // Without a working set it would be slower than the template for all images.
+        if shape.image.is_some() {
+            return Err(error);
+        }
         tracing::warn!(reason = sentence(&error), "the trial start failed: warm starts take longer");
     }
+    template.made_in = begin.elapsed();
     Ok(template)
 }
 
+fn time_for_image(host: &Host, shape: &Shape) -> Duration {
+    let for_all = host.templates.get(&shape.without_image());
+    IMAGE_TIME.1.max(for_all.map(|it| it.made_in * IMAGE_TIME.0).unwrap_or_default())
+}
+
 /// Returns state and memory. The VMM has ended by then, so it cannot change them any more.
-fn boot_and_copy(host: &Host, guests: &Guests<'_>) -> Result<[File; 2], MakeError> {
+fn boot_and_copy(
+    host: &Host,
+    guests: &Guests<'_>,
+    deadline: Option<Instant>,
+) -> Result<[File; 2], MakeError> {
     let shape = guests.shape;
     let new_file = || unnamed(&host.config.state).map_err(failed("create a file of the template"));
     let files = [new_file()?, new_file()?];
@@ -111,7 +130,8 @@ fn boot_and_copy(host: &Host, guests: &Guests<'_>) -> Result<[File; 2], MakeErro
     let init = init.open().map_err(failed("open the init"))?;
     let kernel = [host.store.open_blob(&shape.kernel)?, host.store.open_blob(&shape.initramfs)?, init];
     let vmm = guests.boot(kernel, with_content(&host.store, shape, disks)?)?;
-    when_ready(&vmm, guests.folder, TIME_MAX, "take the snapshot", |call, deadline| {
+    let deadline = deadline.unwrap_or_else(|| Instant::now() + TIME_MAX);
+    when_ready(&vmm, guests.folder, deadline, "take the snapshot", |call, deadline| {
         let passed = files.each_ref().map(AsFd::as_fd);
         match call.ask(&Request::Snapshot(SnapshotKind::Full), &passed, deadline)? {
             Reply::Snapshot(_) => Ok(()),

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::snapshot::WORKING_SET_BYTES_MAX;
@@ -29,25 +29,37 @@ const TIME_MAX: Duration = Duration::from_secs(180);
 const DISK_BYTES: u64 = 16 << 20;
 
 /// Gives a template its working set. KVM logs either all pages that a guest uses or those that it writes, so
-/// this takes two trials. The second gets the result of the first and completes it.
+/// this takes two trials. The second gets the result of the first and completes it. A `deadline` is for
+/// both together.
 ///
 /// # Errors
 /// See [`MakeError`]. If the second trial fails, the template keeps the result of the first.
-pub fn add_working_set(store: &Store, guests: &Guests<'_>, template: &mut Template) -> Result<(), MakeError> {
+pub fn add_working_set(
+    store: &Store,
+    guests: &Guests<'_>,
+    template: &mut Template,
+    deadline: Option<Instant>,
+) -> Result<(), MakeError> {
     for _ in 0..2 {
-        template.set_working_set(working_set(store, guests, template)?);
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + TIME_MAX);
+        template.set_working_set(working_set(store, guests, template, deadline)?);
     }
     Ok(())
 }
 
 /// Starts a guest from the template, and returns the working set as a sealed file.
-fn working_set(store: &Store, guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
+fn working_set(
+    store: &Store,
+    guests: &Guests<'_>,
+    template: &Template,
+    deadline: Instant,
+) -> Result<OwnedFd, MakeError> {
     let disks = with_content(store, guests.shape, disks(guests.folder, &guests.shape.disks)?)?;
     let path = guests.folder.join("working-set");
     let file = new_file(&path).map_err(failed("create the file for the working set"))?;
     let files = template.open().map_err(failed("open the template"))?;
     let vmm = guests.start_trial(files, disks, template.working_set())?;
-    when_ready(&vmm, guests.folder, TIME_MAX, "get the working set", |call, deadline| {
+    when_ready(&vmm, guests.folder, deadline, "get the working set", |call, deadline| {
         match call.ask(&Request::WorkingSet, &[file.as_fd()], deadline)? {
             Reply::Done => Ok(()),
             _ => Err(CallError::Confused),

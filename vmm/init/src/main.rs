@@ -60,6 +60,7 @@ mod power;
 mod probe;
 mod process;
 mod read_ahead;
+mod regular;
 mod root;
 mod root_files;
 mod saved;

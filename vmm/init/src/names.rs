@@ -127,7 +127,7 @@ impl ResolvConf {
 /// The content of a file. One that cannot be read counts as empty.
 pub fn content(path: &Path) -> Vec<u8> {
     let mut content = vec![];
-    let read = File::open(path).and_then(|file| file.take(CONTENT_MAX).read_to_end(&mut content));
+    let read = crate::regular::open(path).and_then(|file| file.take(CONTENT_MAX).read_to_end(&mut content));
     read.map_or_else(|_| vec![], |_| content)
 }
 

@@ -88,7 +88,7 @@ impl Names {
 
 fn read(path: &Path) -> String {
     let mut bytes = vec![];
-    if let Ok(file) = std::fs::File::open(path) {
+    if let Ok(file) = crate::regular::open(path) {
         // After a read error, use the part that was read.
         let _partly = file.take(FILE_MAX).read_to_end(&mut bytes);
     }
