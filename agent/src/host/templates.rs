@@ -49,6 +49,13 @@ pub enum Task {
     LookAhead,
 }
 
+impl Task {
+    /// The shape, if this makes the template of an image.
+    fn of_image(&self) -> Option<&Shape> {
+        if let Self::Make(shape) = self { shape.image.as_ref().map(|_| shape) } else { None }
+    }
+}
+
 /// What `doctor` says about the templates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TemplateStatus {
@@ -169,10 +176,10 @@ impl Templates {
         self.shelf().ready.get(shape).map(|(template, _)| Arc::clone(template))
     }
 
-    /// Adds a task, unless it is already there.
+    /// Adds a task, unless it is already there or has no room.
     pub fn add_task(&self, task: Task) {
         let mut shelf = self.shelf();
-        if shelf.limits.count > 0 && shelf.tasks.len() < SHAPES_MAX && !shelf.tasks.contains(&task) {
+        if shelf.limits.count > 0 && shelf.has_room_for(&task) && !shelf.tasks.contains(&task) {
             shelf.tasks.push_back(task);
             self.task_added.notify_one();
         }
@@ -184,8 +191,7 @@ impl Templates {
         loop {
             shelf.is_working = !shelf.tasks.is_empty();
             // VMs that boot gain more from a template than those that start warm already.
-            let is_urgent = |task: &Task| !matches!(task, Task::Make(shape) if shape.image.is_some());
-            let next = shelf.tasks.iter().position(is_urgent).unwrap_or(0);
+            let next = shelf.tasks.iter().position(|task| task.of_image().is_none()).unwrap_or(0);
             match shelf.tasks.remove(next) {
                 Some(task) => return task,
                 None => shelf = ignore_poison(self.task_added.wait(shelf)),
@@ -243,8 +249,11 @@ impl Templates {
             Some((at, pause, _)) if now < *at + *pause + FORGOTTEN => RETRY.1.min(*pause * 2),
             _ => RETRY.0,
         };
-        if shelf.failed.len() >= SHAPES_MAX {
-            shelf.failed.pop_first();
+        if shelf.failed.len() >= SHAPES_MAX && !shelf.failed.contains_key(shape) {
+            let first = shelf.failed.iter().min_by_key(|(shape, (at, ..))| (shape.image.is_none(), *at));
+            if let Some(first) = first.map(|(shape, _)| shape.clone()) {
+                shelf.failed.remove(&first);
+            }
         }
         shelf.failed.insert(shape.clone(), (now, pause, reason.to_owned()));
         drop(shelf);
@@ -259,6 +268,13 @@ impl Templates {
 }
 
 impl Shelf {
+    /// A project can have any number of images. So they get one place for each project, in half of the queue.
+    fn has_room_for(&self, task: &Task) -> bool {
+        let Some(new) = task.of_image() else { return self.tasks.len() < SHAPES_MAX };
+        let mut queued = self.tasks.iter().filter_map(Task::of_image);
+        self.tasks.len() < SHAPES_MAX / 2 && queued.all(|shape| shape.project != new.project)
+    }
+
     fn bytes(&self) -> u64 {
         self.ready.values().map(|(template, _)| template.bytes()).sum()
     }
