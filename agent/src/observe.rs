@@ -19,7 +19,7 @@ use crate::vm::{ExitedVmm, Vm, VmmState};
 use crate::vmm_watch::VmmProcess;
 use crate::{copy_files, exit, kept, moves, named, process, saved, snapshot, vmm_link};
 
-/// How long a spare VMM may take to notice that its agent has died. After that it counts as the VM's VMM.
+/// How long a spare VMM may take to notice that its agent has died. After that it is killed.
 const SPARE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Fills the shared state from the ledger, the plan and the host. Call this once, before the reconcile loop
@@ -159,10 +159,12 @@ fn ends_as_spare(pid: i32, pidfd: &OwnedFd, is_frozen: impl Fn() -> bool) -> boo
     let name = || fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
     let deadline = Instant::now() + SPARE_TIME_MAX;
     let is_spare = || name().trim_ascii_end() == spare::PROCESS_NAME.to_bytes();
-    while is_spare() && Instant::now() < deadline {
+    while is_spare() {
         // A frozen spare can do neither. It has not run a guest, because it renames itself before that.
-        if is_frozen() && is_spare() && process::kill(pidfd).is_err() {
-            break;
+        if (is_frozen() || Instant::now() >= deadline) && is_spare() {
+            return process::kill(pidfd).is_ok()
+                && process::wait_until(pidfd, Instant::now() + SPARE_TIME_MAX)
+                || process::has_ended(pidfd);
         }
         if process::wait_until(pidfd, Instant::now() + Duration::from_millis(10)) {
             break;
