@@ -100,7 +100,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
 pub fn never_launched(host: &Host, vm: VmId) -> Result<(), Failure> {
     let begun = host.core().vms.get(&vm).and_then(|entry| entry.recorded.as_ref()?.begun);
     if let Some((start, at_ms)) = begun {
-        host.record(Record::Begin { vm, start, at_ms })?;
+        host.record_begin(vm, start, at_ms)?;
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
 /// in a new VMM. Otherwise the VM boots. A cold start is repeated only if a spare has `missed` it. Returns
 /// whether the start is repeated.
 fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord, missed: bool) -> Result<bool, Failure> {
-    if !exit_record.unassigned || exit_record.reason == ExitReason::Killed {
+    if !(exit_record.unassigned || missed) || exit_record.reason == ExitReason::Killed {
         return Ok(false);
     }
     let (shape, took_spare) = {
@@ -152,6 +152,8 @@ fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord, missed: bool) -
         tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
     }
     match (shape, &exit_record.reason) {
+        // The cause may be this VM, and blank spares serve all projects.
+        (None, _) if took_spare => tracing::warn!(%vm, reason, "the VM does not start in a blank spare VMM"),
         (shape, _) if took_spare => spare_vmms::give_up(host, shape.as_ref(), &reason),
         // The VMM has not run the guest. That may be due to a disk or the nic of this VM alone.
         (Some(shape), ExitReason::BadConfig { .. } | ExitReason::HostProblem { .. }) => {
@@ -244,7 +246,7 @@ mod tests {
         let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
         let (vm, start) = (plan.vm, plan.start);
         host.core().set_plan(HostPlan { vms: vec![plan], ..HostPlan::default() });
-        host.record(Record::Begin { vm, start, at_ms: 1 }).unwrap();
+        host.record(Record::Begin { vm, start, at_ms: 1, plan: None }).unwrap();
         host.record(Record::Launching { vm, start, boot: boot.into(), writes: vec![] }).unwrap();
         vm
     }

@@ -314,7 +314,7 @@ mod tests {
             arrival: None,
             saved: None,
         };
-        let begin = |slot| Record::Begin { vm: vm(slot), start: Start(1), at_ms: 5 };
+        let begin = |slot| Record::Begin { vm: vm(slot), start: Start(1), at_ms: 5, plan: None };
         (0..count).flat_map(|slot| [admit(slot), begin(slot)]).collect()
     }
 

@@ -70,7 +70,7 @@ impl Facts {
         let mut records = Vec::new();
         records.extend(facts.volume_bytes.map(|size_bytes| Record::Volume { vm, size_bytes, spare: None }));
         records.extend(facts.has_snapshot.then_some(Record::Suspended { vm }));
-        records.extend(facts.begun.map(|(start, at_ms)| Record::Begin { vm, start, at_ms }));
+        records.extend(facts.begun.map(|(start, at_ms)| Record::Begin { vm, start, at_ms, plan: None }));
         if let (Some(memory), Some((start, _))) = (&mut facts.saved, facts.begun) {
             if let Some(health) = &mut memory.health {
                 health.output = last_part(&health.output);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_agent_api::{BlobRef, Digest, Epoch, ProjectName, ProjectStr, Start};
+use blixard_agent_api::{BlobRef, Digest, Epoch, Generation, HostPlan, ProjectName, ProjectStr, Start};
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::cpu::Baseline;
 use blixard_vmm_api::guest::WorkloadExit;
@@ -86,6 +86,9 @@ pub enum Record {
         start: Start,
         /// Unix time in milliseconds.
         at_ms: u64,
+        /// See [`Recorded::begun_under`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        plan: Option<PlanMark>,
     },
     /// A VMM may exist from now on. This record is flushed before its guest runs.
     Launching {
@@ -120,6 +123,27 @@ pub enum Record {
         /// The VM.
         vm: VmId,
     },
+}
+
+/// Identifies a plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanMark {
+    cluster: u64,
+    restored_at_ms: u64,
+    generation: Generation,
+}
+
+impl PlanMark {
+    /// The mark of this plan.
+    pub fn of(&HostPlan { cluster, restored_at_ms, generation, .. }: &HostPlan) -> Self {
+        Self { cluster, restored_at_ms, generation }
+    }
+
+    /// Whether it comes after this plan. Another cluster, or a restored one, will never send it.
+    pub fn follows(self, plan: &HostPlan) -> bool {
+        (self.cluster, self.restored_at_ms) == (plan.cluster, plan.restored_at_ms)
+            && self.generation > plan.generation
+    }
 }
 
 /// Marks a VM that is being copied to this host. Its data is not the only copy.
@@ -242,6 +266,8 @@ pub struct Recorded {
     pub nic: bool,
     /// The newest start: number and Unix time in milliseconds.
     pub begun: Option<(Start, u64)>,
+    /// The plan that was in effect when it began, and may not have been flushed.
+    pub begun_under: Option<PlanMark>,
     /// The VMM of the newest start, once it may exist.
     pub launch: Option<Launch>,
     /// How the newest start ended.
@@ -330,8 +356,8 @@ impl Record {
             Self::Suspended { .. } => now.suspended = true,
             Self::Discard { .. } => (now.volume_bytes, now.spare_disk) = (None, None),
             Self::Nic { exists, .. } => now.nic = exists,
-            Self::Begin { start, at_ms, .. } => {
-                now.begun = Some((start, at_ms));
+            Self::Begin { start, at_ms, plan, .. } => {
+                (now.begun, now.begun_under) = (Some((start, at_ms)), plan);
                 now.launch = None;
                 now.end = None;
                 now.saved = None;
@@ -357,7 +383,8 @@ impl Record {
         records.extend(recorded.volume_bytes.map(|size_bytes| Self::Volume { vm, size_bytes, spare }));
         records.extend(recorded.suspended.then_some(Self::Suspended { vm }));
         records.extend(recorded.nic.then_some(Self::Nic { vm, exists: true }));
-        records.extend(recorded.begun.map(|(start, at_ms)| Self::Begin { vm, start, at_ms }));
+        let plan = recorded.begun_under;
+        records.extend(recorded.begun.map(|(start, at_ms)| Self::Begin { vm, start, at_ms, plan }));
         if let Some(Launch { start, boot, process, writes }) = &recorded.launch {
             records.push(Self::Launching { vm, start: *start, boot: boot.clone(), writes: writes.clone() });
             records.extend(process.map(|process| Self::Launched { vm, start: *start, process }));

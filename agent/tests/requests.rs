@@ -67,7 +67,7 @@ fn record_launching(host: &Host, plan: &VmPlan) {
             arrival: None,
             saved: None,
         },
-        Record::Begin { vm, start, at_ms: 1 },
+        Record::Begin { vm, start, at_ms: 1, plan: None },
         Record::Launching { vm, start, boot: host.boot_id.clone(), writes: vec![] },
     ] {
         assert!(host.record(record).is_ok());

@@ -164,7 +164,10 @@ pub(super) fn check_processor(host: &Host, vm: VmId) -> Result<(), Failure> {
 fn claim_spare(host: &Host, plan: &VmPlan, warm_from: Option<(Shape, Arc<Template>)>) -> Option<Claimed> {
     let VmPlan { vm, vcpus, memory_mib, .. } = *plan;
     host.core().spares.launched_mib = memory_mib;
+    let has_had_spare = host.core().vms.get(&vm).is_some_and(|entry| entry.start.spare.is_some());
     match warm_from {
+        // This launch repeats one that has failed in a spare.
+        _ if has_had_spare => None,
         Some((shape, template)) => spare_vmms::claim(host, vm, Kind::Warm(Box::new(shape)), Some(&template)),
         // These cannot repeat a launch after a spare has failed, or need another jail.
         None if plan.fork.is_some() || plan.needs_virtiofsd() || !plan.devices.is_empty() => None,
@@ -232,7 +235,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let (start, slot) = (plan.start, slot(host, vm)?);
     // The cluster counts running time from `Begin`, so a long queue would reset the restart backoff.
     if host.core().vms.get(&vm).is_some_and(|entry| entry.comes_from_queue(start)) {
-        host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
+        host.record_begin(vm, start, unix_ms())?;
     }
     tracking::before_launch(host, &plan)
         .map_err(|e| format!("cannot track the changes of its disks: {e}"))?;

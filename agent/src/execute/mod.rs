@@ -181,7 +181,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
         entry.sleep.restart();
         entry.vmm = VmmState::Absent;
     });
-    host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
+    host.record_begin(vm, start, unix_ms())?;
     let plan = plan(host, vm)?;
     host.core().named.retry_for(&plan);
     host.wake.notify_one();

@@ -7,6 +7,7 @@ use blixard_agent_api::{HostPlan, PlanChange, Run, VmPlan};
 use blixard_vmm_api::VmId;
 
 use super::Core;
+use crate::record::Recorded;
 
 impl Core {
     /// Whether a change may take effect before it is flushed, because it ends, moves and deletes nothing.
@@ -59,17 +60,27 @@ impl Core {
 
     /// Whether a VM takes no steps yet, because a power failure may have taken the plan of its newest start.
     pub(super) fn is_ahead_of_plan(&self, vm: VmId) -> bool {
-        let entry = self.vms.get(&vm).filter(|entry| self.has_unconfirmed_plan && !entry.vmm.is_running());
-        entry.and_then(|entry| entry.recorded.as_ref()).is_some_and(|recorded| match self.planned.get(&vm) {
-            Some(plan) => plan.epoch == recorded.epoch && plan.start < recorded.begun_start(),
-            // The plan that drops a VM is stored with its name, if that was known.
-            None => !self.names.contains_key(&vm) && !self.removed.contains(&vm),
-        })
+        let entry = self.vms.get(&vm).filter(|entry| !entry.vmm.is_running());
+        let Some(recorded) = entry.and_then(|entry| entry.recorded.as_ref()) else { return false };
+        let (is_lost, is_unconfirmed) = (self.has_lost_plan_of(recorded), self.has_unconfirmed_plan);
+        (is_lost || is_unconfirmed)
+            && match self.planned.get(&vm) {
+                Some(plan) => plan.epoch == recorded.epoch && plan.start < recorded.begun_start(),
+                // The plan that drops a VM is stored with its name, if that was known.
+                None => is_lost || (!self.names.contains_key(&vm) && !self.removed.contains(&vm)),
+            }
+    }
+
+    /// A node that has not applied all of its log sends older plans, also some that the agent never had.
+    fn has_lost_plan_of(&self, recorded: &Recorded) -> bool {
+        recorded.begun_under.zip(self.plan.as_deref()).is_some_and(|(mark, plan)| mark.follows(plan))
     }
 
     /// Notes that the plan in effect is one that the node has sent to this process.
     pub fn confirm_plan(&mut self) {
-        if std::mem::take(&mut self.has_unconfirmed_plan) {
+        if std::mem::take(&mut self.has_unconfirmed_plan) || self.awaits_lost_plan {
+            let is_ahead = |vm: &VmId| self.recorded(*vm).is_some_and(|it| self.has_lost_plan_of(it));
+            self.awaits_lost_plan = self.vms.keys().any(is_ahead);
             self.report_log.forget(self.revision);
             self.all_changed();
         }

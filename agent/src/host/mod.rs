@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::Digest;
+use blixard_agent_api::{Digest, Start};
 use blixard_netd_api::NetdClient;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
@@ -22,7 +22,7 @@ use crate::histories::{Histories, Periods, TrackedDisks};
 use crate::host_memory::HostMemory;
 use crate::jail::Program;
 use crate::ledger::{self, Ledger, LedgerError, Position};
-use crate::record::{Record, Recorded};
+use crate::record::{PlanMark, Record, Recorded};
 use crate::share::declared;
 use crate::store::Store;
 use crate::system;
@@ -247,6 +247,16 @@ impl Host {
     /// The ledger cannot be written.
     pub fn record(&self, record: Record) -> Result<Position, LedgerError> {
         self.record_with(&mut self.core(), record)
+    }
+
+    /// Records that a start begins under the plan in effect.
+    ///
+    /// # Errors
+    /// The ledger cannot be written.
+    pub fn record_begin(&self, vm: VmId, start: Start, at_ms: u64) -> Result<Position, LedgerError> {
+        let mut core = self.core();
+        let plan = core.plan.as_deref().map(PlanMark::of);
+        self.record_with(&mut core, Record::Begin { vm, start, at_ms, plan })
     }
 
     /// Like [`Self::record`], for a caller that holds the lock.

@@ -39,6 +39,8 @@ pub struct Core {
     pub plan: Option<Arc<HostPlan>>,
     /// That plan is from an earlier agent, and the node has sent none since.
     pub has_unconfirmed_plan: bool,
+    /// The node has sent a plan, but an older one than the ledger knows of.
+    pub(super) awaits_lost_plan: bool,
     /// The VMs of the stored plan.
     pub planned: BTreeMap<VmId, Arc<VmPlan>>,
     /// The planned VMs that sleep when they are idle.

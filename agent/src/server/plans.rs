@@ -147,7 +147,10 @@ impl Server {
         terms.publish_change(&self.host.config.run, &change).map_err(not_published)?;
         let (generation, changed, dropped) =
             (change.plan.generation.0, change.plan.vms.len(), change.dropped.len());
-        self.accept_copies(&change.plan).change_plan(change, terms, names);
+        let mut core = self.accept_copies(&change.plan);
+        core.change_plan(change, terms, names);
+        core.confirm_plan();
+        drop(core);
         self.host.wake.notify_one();
         if only_starts {
             files.flush().map_err(not_stored)?;

@@ -154,7 +154,7 @@ pub fn plan(vm: VmId) -> VmPlan {
 
 /// Records what an agent does before it starts the first VMM of a VM.
 pub fn record_launching(host: &Host, vm: VmId) {
-    host.record(Record::Begin { vm, start: Start(1), at_ms: 1 }).unwrap();
+    host.record(Record::Begin { vm, start: Start(1), at_ms: 1, plan: None }).unwrap();
     host.record(Record::Launching { vm, start: Start(1), boot: host.boot_id.clone(), writes: vec![] })
         .unwrap();
 }

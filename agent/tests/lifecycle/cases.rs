@@ -97,6 +97,8 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_spare_vmm_ends_with_its_template_or_when_spares_are_turned_off", spares::ended),
     ("projects_share_no_template_and_no_spare_vmm", spares::of_one_project),
     ("a_blank_vmm_runs_one_vm_of_any_project_and_ends_with_the_agent", spares::blanks),
+    ("a_vm_that_fails_in_a_blank_vmm_gets_a_new_one_and_others_keep_theirs", spares::failing_blanks),
+    ("a_start_whose_plan_was_lost_waits_for_that_plan_and_runs_once", changes::lost_change),
     ("spare_vmms_take_a_fiftieth_of_the_memory_and_give_way_to_vms", spares::memory),
     ("a_spare_vmm_gives_the_last_user_id_to_a_vm", spares::last_user_id),
     ("a_growing_volume_never_lowers_the_file_size_limit_of_its_vmm", volumes::grown_beside_a_larger_disk),

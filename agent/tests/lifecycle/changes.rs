@@ -87,6 +87,33 @@ pub fn restarts() {
     assert_eq!(stored(&agent), (4, vec![a.vm]));
 }
 
+pub fn lost_change() {
+    let [a, b] = [vm(1, "short"), vm(2, "short")];
+    let mut agent = running(&[]);
+    send(&agent, PlanChange { base: Generation(1), ..change(plan(5, &[a.clone(), b.clone()]), &[]) })
+        .unwrap();
+    let ended = [&a, &b].map(|it| agent.until_phase(it.vm, Phase::Stopped));
+    agent.kill();
+    // A power failure has taken the change, and the node has not applied all of its log yet.
+    fs::write(agent.path(JOURNAL), "").unwrap();
+    agent.start();
+    for generation in [1, 3] {
+        agent.client.apply(plan(generation, &[])).unwrap();
+    }
+    // The agent has looked at the others by the time this one runs.
+    let c = vm(3, "c");
+    send(&agent, change(plan(4, std::slice::from_ref(&c)), &[])).unwrap();
+    agent.until_phase(c.vm, Phase::Running);
+    let report = agent.until("a report", |_| true);
+    assert_eq!((report.vms.len(), report.kept.len()), (1, 0));
+
+    send(&agent, PlanChange { base: Generation(4), ..change(plan(6, std::slice::from_ref(&a)), &[]) })
+        .unwrap();
+    assert_eq!(agent.until_phase(a.vm, Phase::Stopped).exit, ended[0].exit);
+    assert_eq!(super::templates::console(&agent, &a), "short runs\n");
+    agent.until("b has left", |report| report.kept.iter().any(|kept| kept.vm == b.vm));
+}
+
 pub fn long_journal() {
     let a = vm(1, "a");
     let mut agent = running(std::slice::from_ref(&a));

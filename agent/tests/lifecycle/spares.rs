@@ -193,6 +193,24 @@ pub fn blanks() {
     assert_eq!(std::fs::read_dir(agent.path("state/spares")).unwrap().count(), 0);
 }
 
+pub fn failing_blanks() {
+    let agent = Agent::new();
+    with_content(&agent);
+    let vms = [(1, "a"), (2, "picky"), (3, "invalid"), (4, "d")]
+        .map(|(number, name)| VmPlan { cmdline: "blixard.cold".into(), ..vm(number, name) });
+    run(&agent, 1, &vms[..1]);
+    blank(&agent, 0);
+    assert_eq!(run(&agent, 2, &vms[..2]).start, Start(1));
+    assert_eq!(console(&agent, &vms[1]), "picky runs\n");
+    blank(&agent, 1);
+    agent.client.apply(plan(3, &vms[..3])).unwrap();
+    let exit = agent.until_phase(vms[2].vm, Phase::Failed).exit;
+    assert_eq!(exit, Some(blixard_vmm_api::ExitReason::BadConfig { detail: "in a new VMM".into() }));
+    agent.assert_logged("does not start in a blank spare", 2);
+    let pid = blank(&agent, 2);
+    assert_eq!(run(&agent, 4, &vms).vmm_pid, Some(pid));
+}
+
 pub fn memory() {
     let meminfo = tempfile::NamedTempFile::new().unwrap();
     let set_memory = |total_mib: u32, available_mib: u32| {

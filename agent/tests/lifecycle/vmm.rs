@@ -14,6 +14,7 @@
 //! * `bloated` writes a state that is too large
 //! * `spoiled` does not continue from a template, and the VMM of `unfit` refuses one
 //! * `choosy` does not run in a VMM that was a spare
+//! * `picky` fails in a spare before it may run, and `invalid` in a new VMM too
 //! * `liar` ends at once, and says that it has not run
 //! * `counted` lacks io_uring and has metrics; the others do not understand that request
 //! * `limited` writes to its console log how its devices are limited
@@ -163,12 +164,17 @@ fn wait_for_vm(socket: &OwnedFd) -> VmConfig {
     let mut config = read_config(files.pop().unwrap_or_else(|| exit(0)));
     let most = u64::from_le_bytes(text[spare::RUN.len()..length].try_into().unwrap());
     setrlimit(Resource::RLIMIT_FSIZE, most, most).unwrap();
-    if receive(socket, &mut text).0 != spare::GO.len() {
-        exit(0);
-    }
     let numbers: BTreeMap<_, _> =
         (spare::FIRST_NUMBER..).zip(files.into_iter().map(OwnedFd::into_raw_fd)).collect();
     config.descriptors.values_mut().for_each(|number| *number = numbers[number]);
+    if ["picky", "invalid"].contains(&name(&config)) {
+        // An agent that cannot send the message kills the spare, perhaps before it has written its record.
+        nix::sys::socket::recv(socket.as_raw_fd(), &mut text, MsgFlags::MSG_PEEK).unwrap();
+        end(&config, ExitReason::BadConfig { detail: "in a spare".into() });
+    }
+    if receive(socket, &mut text).0 != spare::GO.len() {
+        exit(0);
+    }
     config
 }
 
@@ -196,6 +202,7 @@ pub fn run(number: RawFd) -> ! {
             end(&config, ExitReason::Reset)
         }
         "spoiled" if config.is_warm() => end(&config, ExitReason::Reset),
+        "invalid" => end(&config, ExitReason::BadConfig { detail: "in a new VMM".into() }),
         "choosy" if was_spare => end(&config, ExitReason::Reset),
         "unfit" if config.is_warm() => end(&config, ExitReason::BadConfig { detail: "its disk".into() }),
         _ => {}

@@ -71,7 +71,7 @@ impl Host {
         let (vm, bytes) = (vm(), source.volume_bytes.unwrap());
         self.volume = Some(Volume { bytes, written: None });
         self.records.push(Record::Volume { vm, size_bytes: bytes, spare: None });
-        self.records.push(Record::Begin { vm, start: source.begun_start(), at_ms: 0 });
+        self.records.push(Record::Begin { vm, start: source.begun_start(), at_ms: 0, plan: None });
         self.records.extend(source.end.clone().map(|end| Record::Ended { vm, end }));
         self.memory = source.saved.as_ref().map(|_| None);
         self.amend(|recorded| {

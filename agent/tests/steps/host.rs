@@ -231,7 +231,7 @@ impl Host {
                     let process = ProcessId { pid: 0, started: 0 };
                     part!(self.records.push(Record::Launched { vm, start: launch.start, process }));
                 }
-                part!(self.records.push(Record::Begin { vm, start: *start, at_ms: 0 }));
+                part!(self.records.push(Record::Begin { vm, start: *start, at_ms: 0, plan: None }));
             }
             Step::TakeSnapshot => {
                 assert!(fork && self.snapshot.is_none());
