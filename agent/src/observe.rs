@@ -161,10 +161,13 @@ fn ends_as_spare(pid: i32, pidfd: &OwnedFd, is_frozen: impl Fn() -> bool) -> boo
     let is_spare = || name().trim_ascii_end() == spare::PROCESS_NAME.to_bytes();
     while is_spare() {
         // A frozen spare can do neither. It has not run a guest, because it renames itself before that.
-        if (is_frozen() || Instant::now() >= deadline) && is_spare() {
-            return process::kill(pidfd).is_ok()
-                && process::wait_until(pidfd, Instant::now() + SPARE_TIME_MAX)
-                || process::has_ended(pidfd);
+        if is_frozen() || Instant::now() >= deadline {
+            // Otherwise it could begin its guest between the look at its name and the kill.
+            if process::set_stopped(pidfd, true).is_ok() && is_spare() && process::kill(pidfd).is_ok() {
+                return process::wait_until(pidfd, Instant::now() + SPARE_TIME_MAX);
+            }
+            process::set_stopped(pidfd, false).ok();
+            break;
         }
         if process::wait_until(pidfd, Instant::now() + Duration::from_millis(10)) {
             break;
