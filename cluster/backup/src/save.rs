@@ -162,10 +162,14 @@ impl Saver<'_> {
     }
 }
 
-/// All files have the same time, so that the same data gives the same trees, and adds nothing.
+/// The time of a file is one in 1970 that follows from its content. So the same data gives the same trees and
+/// adds nothing, and tools that compare times still notice other data.
 fn file_node(name: &str, size: u64, blobs: Vec<DataId>) -> Node {
-    let meta =
-        Metadata { mode: Some(0o600), mtime: Some(Timestamp::UNIX_EPOCH), size, ..Metadata::default() };
+    const YEAR_NS: u64 = 365 * 86_400 * 1_000_000_000;
+    let mixed =
+        blobs.iter().fold(0_u64, |sum, id| sum.wrapping_mul(0x1_0000_000f).wrapping_add(id.as_u32().into()));
+    let mtime = Timestamp::from_nanosecond((mixed % YEAR_NS).into()).ok();
+    let meta = Metadata { mode: Some(0o600), mtime, size, ..Metadata::default() };
     Node { content: Some(blobs), ..Node::new_node(name.as_ref(), NodeType::File, meta) }
 }
 
