@@ -56,7 +56,7 @@ out=$(cd "$1" && pwd)
 export SOURCE_DATE_EPOCH
 
 # The kernel has a root of its own, where neither a boot loader nor the host's modprobe finds it.
-# cluster/cli/src/remote/kernels.rs reads these paths.
+# cluster/cli/base/src/remote/kernels.rs reads these paths.
 tree=$work/tree home=usr/lib/$name doc=usr/share/doc/$name
 mkdir -p "$tree/$home/boot" "$tree/$home/lib/modules/$release" "$tree/$doc"
 echo "$release" >"$tree/$home/release"

@@ -4,19 +4,12 @@
 
 mod args;
 mod commands;
-mod error;
-mod exit;
-mod local;
-mod options;
-mod output;
-mod remote;
 mod rollout;
 mod trace;
-mod units;
-mod upgrade;
 
 use std::process::ExitCode;
 
+use blixard_cli_base::{error, exit, local, options, output, remote, units, upgrade};
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use args::cli::{Cli, Command};

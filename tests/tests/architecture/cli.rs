@@ -5,10 +5,12 @@ use std::path::Path;
 use super::{Uses, in_circles, layers, root, uses, uses_within};
 
 const FOLDER: &str = "cluster/cli";
+const BASE: &str = "cluster/cli/base";
 
 #[test]
 fn every_module_has_a_layer_and_uses_only_lower_ones() {
-    let (layers, uses) = (layers(FOLDER), uses(FOLDER));
+    // Both crates have a `lib`. That of the command line is the one with a layer.
+    let (layers, uses) = (layers(FOLDER), Uses::from_iter(uses(BASE).into_iter().chain(uses(FOLDER))));
     assert_eq!(layers.keys().collect::<Vec<_>>(), uses.keys().collect::<Vec<_>>(), "{FOLDER}/README.md");
     for (module, used) in &uses {
         // A name without a layer is an item of `lib.rs`.
@@ -65,7 +67,7 @@ fn check_folders_below(folder: &Path, parent: &str) {
 
 #[test]
 fn no_files_use_each_other_in_a_circle() {
-    for folder in [FOLDER, "cluster/manifest"] {
+    for folder in [FOLDER, BASE, "cluster/docker", "cluster/manifest"] {
         check_folders_below(&root().join(folder).join("src"), "crate::");
     }
 }

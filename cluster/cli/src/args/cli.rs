@@ -47,7 +47,6 @@ use crate::commands::process::ProcessCommand;
 use crate::commands::ps::PsOptions;
 use crate::commands::quota::QuotaCommand;
 use crate::commands::run::create::CreateOptions;
-use crate::commands::run::options::RunOptions;
 use crate::commands::sandbox::SandboxCommand;
 use crate::commands::schedule::ScheduleCommand;
 use crate::commands::secret::SecretCommand;
@@ -63,6 +62,7 @@ use crate::commands::top::TopOptions;
 use crate::commands::ui::UiOptions;
 use crate::commands::update::{RenameOptions, UpdateOptions};
 use crate::options::global::Global;
+use crate::options::run::RunOptions;
 use crate::options::vm::{VmArg, VmArgs};
 
 /// Private microVM cloud: `blixard run IMAGE` starts a virtual machine with its own kernel.

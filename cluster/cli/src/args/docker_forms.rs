@@ -46,7 +46,7 @@ mod tests {
     use clap::error::ErrorKind;
 
     use crate::args::cli::{Cli, Command};
-    use crate::commands::run::options::RunOptions;
+    use crate::options::run::RunOptions;
 
     fn run(words: &str) -> Result<RunOptions, clap::Error> {
         let words: Vec<_> = ["blixard", "run"].into_iter().chain(words.split(' ')).map(Into::into).collect();

@@ -12,8 +12,8 @@ use clap::{ArgMatches, Args, CommandFactory};
 
 use crate::commands::exec::ExecOptions;
 use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions};
-use crate::commands::run::options::RunOptions;
 use crate::options::global::Global;
+use crate::options::run::RunOptions;
 use cli::Cli;
 use project_name::with_names;
 use publish::with_ports;

@@ -1,42 +1,105 @@
-//! `run` in the foreground without a terminal: the streams of the workload are those of this command, byte
-//! for byte.
+//! `run` in the foreground: the streams of the workload are those of this command, byte for byte.
 
 use std::time::Duration;
 
-use blixard_api::client::{ClientError, LogsQuery, Stream, Wait};
+use blixard_api::client::{ClientError, Wait};
 use blixard_api::endpoint;
-use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
-use blixard_vmm_api::mask::MASK;
-use blixard_vmm_api::output::OutputStream;
 use blixard_workflow::wait::VmRef;
-use tokio::io::AsyncWriteExt;
+use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 use crate::error::{CliError, code};
-use crate::exit::ended;
-use crate::output::screen::Screen;
+use crate::local::signals::told_to_end;
+use crate::output::terminal::RawMode;
 use crate::remote::console;
-use crate::remote::exec::lost;
-use crate::remote::pump::{PumpError, converse};
+use crate::remote::own_streams::{Shown, send_input, send_typed};
+use crate::remote::workload::{End, Follower};
 
-/// Phases in which the guest accepts streams, or no longer does.
-const BEGUN: [&str; 5] = ["running", "paused", "stopping", "stopped", "failed"];
-/// Pause before another attempt.
-const AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether a VM whose workload has ended was started again.
 const LOOK: Duration = Duration::from_secs(2);
-/// Follows output that was taken from a masked record. Its positions differ from those of the real output.
-const MASKED_NOTE: &[u8] = b"blixard: this command was not connected to the VM all the time, so output \
-    is from its log, where secrets are masked; some bytes may be missing\n";
 
-/// Shows the output of the workload until the VM has ended. With `interactive` the workload gets standard
-/// input. Returns whether output came from a record with masked secrets.
-pub async fn follow(vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<bool, CliError> {
-    let mut output = Output::new(raw);
-    let followed = output.follow(vm, interactive, raw).await;
-    output.end().await?;
-    followed.map(|()| output.is_masked)
+/// How a command is connected to its VM. The fields are the options of `run` with these names.
+#[derive(Clone, Copy)]
+pub struct Foreground {
+    pub tty: bool,
+    pub interactive: bool,
+    pub raw: bool,
+    pub rm: bool,
+}
+
+/// Connects the workload until the VM has ended. Returns whether output came from a record with masked
+/// secrets, or `None` if the user has detached.
+pub async fn follow(vm: VmRef<'_>, options: Foreground, on_console: bool) -> Result<Option<bool>, CliError> {
+    let Foreground { tty, interactive, raw, .. } = options;
+    let (raw, has_input) = (raw || tty, interactive || tty);
+    let (mut follower, mut shown) = (Follower::default(), Shown::new(raw));
+    let (send, mut frames) = mpsc::channel(1);
+    let followed = async {
+        let mut end = End::Refused;
+        if !on_console {
+            end = follower.follow(vm, has_input, &mut frames, &mut shown).await?;
+        }
+        while let End::Exited(start) = end
+            && !has_ended(vm, start).await?
+        {
+            end = follower.follow(vm, has_input, &mut frames, &mut shown).await?;
+        }
+        match end {
+            End::Exited(_) | End::Recorded => Ok(()),
+            End::Unrecorded => console::follow(vm, raw).await,
+            End::Refused if has_input => use_console(vm, &mut frames, &mut shown).await,
+            End::Refused => {
+                console::follow(vm, raw).await?;
+                follower.note_masks(vm, &mut shown).await
+            }
+        }
+    };
+    let has_stayed = tokio::select! {
+        followed = followed => followed.map(|()| true),
+        left = provide_input(vm, options, send) => left.map(|()| false),
+    };
+    shown.end().await?;
+    Ok(has_stayed?.then_some(follower.is_masked))
+}
+
+/// Returns when the user has detached.
+async fn provide_input(
+    vm: VmRef<'_>,
+    options: Foreground,
+    send: mpsc::Sender<Frame>,
+) -> Result<(), CliError> {
+    if options.tty {
+        // Until then, Ctrl-C stops the VM.
+        vm.wait(&console::BEGUN, None).await?;
+        let _raw = RawMode::enter()?;
+        tokio::select! {
+            () = send_typed(send) => {}
+            // `run` handles the other signals.
+            _ = told_to_end([SignalKind::hangup()]) => {}
+        }
+    } else if options.interactive {
+        send_input(send, None).await;
+    } else {
+        std::future::pending::<()>().await;
+    }
+    Ok(())
+}
+
+/// After a reboot of the guest, its console is opened again.
+async fn use_console(
+    vm: VmRef<'_>,
+    frames: &mut mpsc::Receiver<Frame>,
+    shown: &mut Shown,
+) -> Result<(), CliError> {
+    while let Some(stream) = console::open_early(vm).await? {
+        let start = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.start;
+        console::relay(stream, frames, shown).await?;
+        if has_ended(vm, start).await? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// The error of a workload that has succeeded, but whose output was shown with masks. A script would
@@ -49,148 +112,8 @@ pub fn masked_output() -> CliError {
     }
 }
 
-struct Output {
-    out: (Screen, tokio::io::Stdout),
-    err: (Screen, tokio::io::Stderr),
-    /// Bytes that were shown of each stream.
-    shown: (u64, u64),
-    /// Bytes that were shown of both, since the newest start of the VM.
-    since_start: u64,
-    /// Output came from a record that has masks.
-    is_masked: bool,
-}
-
-impl Output {
-    fn new(raw: bool) -> Self {
-        Self {
-            out: (Screen::new(raw), tokio::io::stdout()),
-            err: (Screen::for_errors(raw), tokio::io::stderr()),
-            shown: (0, 0),
-            since_start: 0,
-            is_masked: false,
-        }
-    }
-
-    async fn follow(&mut self, vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<(), CliError> {
-        let mut start = None;
-        loop {
-            let view = vm.wait(&BEGUN, None).await?;
-            if start.replace(view.start) != Some(view.start) {
-                self.since_start = 0;
-            }
-            let has_secrets = !view.secrets.is_empty();
-            if ended(&view) {
-                let is_recorded = self.rest(vm, self.shown, has_secrets).await?;
-                return if is_recorded { Ok(()) } else { console::follow(vm, raw).await };
-            }
-            let stream = match vm.client.exec(vm.project, vm.name).await {
-                Ok(stream) => stream,
-                Err(error) if error.retryable() || matches!(error.status(), Some(409 | 503)) => {
-                    tokio::time::sleep(AGAIN).await;
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
-            match self.attach(stream, interactive).await {
-                Ok(_exit) => {
-                    if has_ended(vm, view.start).await? {
-                        return Ok(());
-                    }
-                }
-                Err(PumpError::Output(error)) => return Err(CliError::Output(error)),
-                // The guest has an older init, its workload needs the console, or it has dropped output.
-                Err(PumpError::Refused(_)) if self.shown == (0, 0) => {
-                    console::follow_any(vm, interactive, raw).await?;
-                    if has_secrets && !interactive {
-                        // The whole log is shown already, so this only looks for masks.
-                        self.rest(vm, (u64::MAX, u64::MAX), has_secrets).await?;
-                    }
-                    return Ok(());
-                }
-                Err(error) if interactive || matches!(error, PumpError::Refused(_)) => {
-                    return Err(lost(vm, error).await);
-                }
-                // The workload waits a while for this command to continue where it was.
-                Err(_) => tokio::time::sleep(AGAIN).await,
-            }
-        }
-    }
-
-    async fn attach(&mut self, stream: Stream, interactive: bool) -> Result<WorkloadExit, PumpError> {
-        let first = Frame::Attach { from: self.since_start, stdin: interactive };
-        let input = interactive.then(tokio::io::stdin);
-        // The sender is kept, because this command sends no further frames.
-        let (_events, events) = mpsc::channel(1);
-        let show = async |from, bytes: &[u8]| self.show(from, bytes).await.map_err(PumpError::Output);
-        converse(stream, &first, input, events, show).await
-    }
-
-    /// Shows what the host has recorded after the `shown` bytes of each stream, because the workload ended
-    /// before this command was connected. Returns false if nothing was recorded.
-    async fn rest(&mut self, vm: VmRef<'_>, shown: (u64, u64), has_secrets: bool) -> Result<bool, CliError> {
-        let (out, err) = shown;
-        for (stream, name, mut skip) in
-            [(OutputStream::Stdout, "stdout", out), (OutputStream::Stderr, "stderr", err)]
-        {
-            let query = LogsQuery { stream: Some(name), ..LogsQuery::default() };
-            let mut record = match vm.client.logs(vm.project, vm.name, &query).await {
-                Ok(record) => record,
-                // Nothing was recorded.
-                Err(error) if matches!(error.status(), Some(404 | 409)) => return Ok(false),
-                Err(error) => return Err(error.into()),
-            };
-            // A mask may be split between two parts of the answer.
-            let mut stars = 0_usize;
-            while let Some(bytes) = record.next().await? {
-                for byte in &bytes {
-                    stars = if *byte == b'*' { stars.saturating_add(1) } else { 0 };
-                    self.is_masked |= has_secrets && stars >= MASK.len();
-                }
-                let known = usize::try_from(skip).unwrap_or(usize::MAX).min(bytes.len());
-                skip -= u64::try_from(known).unwrap_or(0);
-                let unknown = bytes.get(known..).unwrap_or_default();
-                self.show(stream, unknown).await.map_err(CliError::Output)?;
-            }
-        }
-        if self.is_masked {
-            self.show(OutputStream::Stderr, MASKED_NOTE).await.map_err(CliError::Output)?;
-        }
-        Ok(true)
-    }
-
-    async fn show(&mut self, from: OutputStream, bytes: &[u8]) -> std::io::Result<()> {
-        let count = u64::try_from(bytes.len()).unwrap_or(0);
-        let written = match from {
-            OutputStream::Stdout => {
-                self.shown.0 += count;
-                let (screen, out) = &mut self.out;
-                write(out, &screen.show(bytes)).await
-            }
-            OutputStream::Stderr => {
-                self.shown.1 += count;
-                let (screen, err) = &mut self.err;
-                write(err, &screen.show(bytes)).await
-            }
-        };
-        self.since_start += count;
-        written
-    }
-
-    /// Resets the terminal's colours.
-    async fn end(&mut self) -> Result<(), CliError> {
-        let (out, err) = (self.out.0.end(), self.err.0.end());
-        write(&mut self.out.1, out).await.map_err(CliError::Output)?;
-        write(&mut self.err.1, err).await.map_err(CliError::Output)
-    }
-}
-
-async fn write(to: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -> std::io::Result<()> {
-    to.write_all(bytes).await?;
-    to.flush().await
-}
-
 /// Waits until a VM whose workload has ended ends too. Returns false if the VM starts again instead.
-pub async fn has_ended(vm: VmRef<'_>, start: u64) -> Result<bool, CliError> {
+async fn has_ended(vm: VmRef<'_>, start: u64) -> Result<bool, CliError> {
     loop {
         let wait = Wait { until: vec!["stopped".into(), "failed".into()], time: LOOK };
         match vm.client.wait_vm(vm.project, vm.name, &wait).await {

@@ -4,8 +4,8 @@ use blixard_api::vm::{CreateVm, VmView};
 use blixard_manifest::local::folder::Folder;
 use clap::{Arg, Args};
 
-use super::options::RunOptions;
 use crate::error::CliError;
+use crate::options::run::RunOptions;
 use crate::options::wait::StartWait;
 use crate::remote::context::Context;
 use crate::remote::folders;

@@ -2,26 +2,10 @@
 
 use blixard_api::placement::RankedNode;
 use blixard_api::vm::CreateVm;
-use clap::Args;
 
 use crate::error::{CliError, code};
+use crate::options::run::ExplainOptions;
 use crate::remote::context::Context;
-
-/// Options of `run` that start nothing.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Placement and restarts")]
-pub struct ExplainOptions {
-    /// Only print the node on which the VM would be placed
-    ///
-    /// The exit code is 5 if there is none.
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Print how many nodes each constraint rules out, and the score and cost of each; starts nothing
-    ///
-    /// It also prints the node, and has the same exit code as --dry-run.
-    #[arg(long)]
-    pub explain: bool,
-}
 
 /// Prints on which node a VM would be placed; with `--explain` also why other nodes are ruled out.
 pub async fn explain(

@@ -6,8 +6,8 @@ use blixard_api::job::{CreateJob, JobSettings};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
 
-use super::options::RunOptions;
 use crate::error::CliError;
+use crate::options::run::RunOptions;
 use crate::output::results::created;
 use crate::remote::context::Context;
 use crate::remote::job_runs::follow_run;

@@ -4,10 +4,7 @@ mod attached;
 pub mod create;
 mod dry_run;
 mod job;
-mod links;
-pub mod options;
 pub mod removal;
-mod variables;
 
 use std::io::IsTerminal;
 use std::time::Instant;
@@ -15,26 +12,28 @@ use std::time::Instant;
 use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
 use blixard_api::endpoint;
-use blixard_api::placement::Restart;
-use blixard_api::upgrade::spelling;
-use blixard_api::vm::{CreateVm, Stdio, StopVm, VmSpec, VmView};
+use blixard_api::vm::{CreateVm, Stdio, StopVm, VmView};
+use blixard_vmm_api::process::Terminal;
 use blixard_workflow::wait::{VmRef, check_not_cancelled};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{CliError, code};
 use crate::exit::{ended, exit_code};
-use crate::local::signals::{ONE_SIGNAL, told_to_end};
+use crate::local::signals::ONE_SIGNAL;
+use crate::options::run::RunOptions;
+use crate::options::run_spec::spec;
 use crate::options::wait::StartWait;
 use crate::output::Format;
 use crate::output::progress::Progress;
-use crate::output::terminal::RawMode;
-use crate::remote::console::{self, ConsoleEnd};
+use crate::output::terminal;
 use crate::remote::context::Context;
 use crate::remote::folders;
+use crate::remote::links;
 use crate::remote::local_mounts::{self, Receiver};
 use crate::remote::pull;
 use crate::units::now_ms;
-use options::RunOptions;
+use crate::upgrade;
+pub use attached::Foreground;
 
 /// `run`.
 pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError> {
@@ -58,12 +57,24 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     if is_dry_run {
         return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
-    let created = if options.stopped {
-        create::stopped(context, &options, request, &folders).await
-    } else if options.rm && !options.detach {
-        removal::create_attached(context, &options, request).await
+    let create = async |request| {
+        if options.stopped {
+            create::stopped(context, &options, request, &folders).await
+        } else if options.rm && !options.detach {
+            removal::create_attached(context, &options, request).await
+        } else {
+            pull::create(context, options.pull, options.platform.clone(), request).await
+        }
+    };
+    let created = if options.tty && !options.detach {
+        match Box::pin(create(with_terminal(request.clone()))).await {
+            Err(CliError::Client(error)) if error.refusal().is_some_and(upgrade::is_too_new) => {
+                Box::pin(create(request)).await
+            }
+            created => created,
+        }
     } else {
-        pull::create(context, options.pull, options.platform.clone(), request).await
+        create(request).await
     };
     let created = created.map_err(|e| advise(e, &options))?;
     if !options.stopped && !folders::provide(context, &created, folders).await? {
@@ -76,13 +87,12 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     attend(context, Foreground { tty, interactive, raw, rm }, &created).await
 }
 
-/// How a command is connected to its VM. The fields are the options of `run` with these names.
-#[derive(Clone, Copy)]
-pub struct Foreground {
-    pub tty: bool,
-    pub interactive: bool,
-    pub raw: bool,
-    pub rm: bool,
+/// Gives the workload a terminal of its own, without the messages of the kernel that the console has.
+fn with_terminal(mut request: CreateVm) -> CreateVm {
+    let (columns, rows) = terminal::size();
+    request.spec.stdio = Stdio::Connected;
+    request.spec.process.terminal = Some(Terminal { columns, rows });
+    request
 }
 
 /// Connects the workload of a new VM until it has ended, and returns its exit code.
@@ -90,12 +100,13 @@ pub async fn attend(context: &Context, options: Foreground, created: &VmView) ->
     // Use the id: another VM may get the same name later.
     let id = created.id.to_string();
     let vm = context.vm(&id);
+    let on_console = options.tty && created.spec.stdio == Stdio::Console;
     let own = |error| match error {
         CliError::Own(_) => error,
         other => CliError::Own(Box::new(other)),
     };
     let followed = tokio::select! {
-        followed = foreground(context, options, vm) => followed.map_err(own),
+        followed = foreground(context, options, vm, on_console) => followed.map_err(own),
         never = removal::hold(context, created) => match never {},
     };
     let Ok(Some((view, is_masked))) = followed else {
@@ -110,43 +121,6 @@ pub async fn attend(context: &Context, options: Foreground, created: &VmView) ->
         removal::remove(context, &id).await.map_err(own)?;
     }
     result
-}
-
-fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
-    let restart = usual_restart(options.detach && !options.rm);
-    let mut spec = VmSpec {
-        restart,
-        stdio: stdio(options),
-        labels: options.label.iter().cloned().collect(),
-        auto_remove: (options.rm && options.detach).then(Default::default),
-        unstated: options.settings.unstated(),
-        ..VmSpec::of_image(&options.image)
-    };
-    variables::set(options, &mut spec)?;
-    spelling::make_typed(&mut spec);
-    options.settings.change(&options.command, &mut spec)?;
-    let given = options.cloud_init.data()?;
-    spec.cloud_init.user_data = given.user_data.or(spec.cloud_init.user_data);
-    spec.cloud_init.ssh_keys = given.ssh_keys.or(spec.cloud_init.ssh_keys);
-    Ok(spec)
-}
-
-/// A detached VM starts again after a boot of its host. One in the foreground does not, because its client
-/// has ended by then.
-fn usual_restart(detached: bool) -> Restart {
-    if detached { Restart::after_boot() } else { Restart::default() }
-}
-
-fn stdio(options: &RunOptions) -> Stdio {
-    // The workload of a job runs without a connected client.
-    let detached = options.detach || options.job.settings().is_some();
-    match (detached, options.tty, options.interactive) {
-        // The workload has the console as its terminal. `attach` connects to it.
-        (_, true, _) | (true, _, true) => Stdio::Console,
-        (true, ..) => Stdio::Recorded,
-        (_, _, true) => Stdio::Connected,
-        _ => Stdio::Followed,
-    }
 }
 
 /// Adds a suggestion to a refusal because of an unknown image or kernel.
@@ -192,40 +166,13 @@ async fn foreground(
     context: &Context,
     options: Foreground,
     vm: VmRef<'_>,
+    on_console: bool,
 ) -> Result<Option<(VmView, bool)>, CliError> {
-    let mut is_masked = false;
-    let shown = async {
-        if !options.tty {
-            is_masked = attached::follow(vm, options.interactive, options.raw).await?;
-            return Ok(true);
-        }
-        loop {
-            let Some(stream) = console::open_early(vm).await? else { return Ok(true) };
-            let start = vm.client.call(endpoint::GetVm.at((vm.project, vm.name))).await?.start;
-            let raw = RawMode::enter()?;
-            let end = tokio::select! {
-                end = console::attach(stream, true) => end,
-                // `interrupted` handles the other signals.
-                _ = told_to_end([SignalKind::hangup()]) => Ok(ConsoleEnd::Detached),
-            };
-            drop(raw);
-            // After a reboot of the guest, its console is opened again.
-            if end? != ConsoleEnd::Closed {
-                return Ok::<bool, CliError>(false);
-            }
-            if attached::has_ended(vm, start).await? {
-                return Ok(true);
-            }
-        }
+    let is_masked = tokio::select! {
+        shown = attached::follow(vm, options, on_console) => shown?,
+        () = interrupted(context, vm) => None,
     };
-    tokio::select! {
-        shown = shown => {
-            if !shown? {
-                return Ok(None);
-            }
-        }
-        () = interrupted(context, vm) => return Ok(None),
-    }
+    let Some(is_masked) = is_masked else { return Ok(None) };
     tokio::select! {
         view = vm.wait(&["stopped", "failed"], None) => Ok(Some((view?, is_masked))),
         () = interrupted(context, vm) => Ok(None),
@@ -265,6 +212,7 @@ async fn interrupted(context: &Context, vm: VmRef<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::placement::Restart;
     use clap::Parser;
 
     use super::*;

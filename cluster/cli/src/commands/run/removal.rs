@@ -8,8 +8,8 @@ use blixard_api::endpoint;
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, VmView};
 
-use super::options::RunOptions;
 use crate::error::CliError;
+use crate::options::run::RunOptions;
 use crate::remote::context::Context;
 use crate::remote::pull::with_image;
 use crate::upgrade;

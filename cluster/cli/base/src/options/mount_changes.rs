@@ -26,10 +26,11 @@ pub fn add(
         });
     }
     let (mounts, shares) = (view.attachments.mounts.clone(), view.attachments.shares.clone());
-    let old = Attachments { mounts, shares, ..view.attachments.own_mounts() };
+    let docker_sockets = view.attachments.docker_sockets.clone();
+    let old = Attachments { mounts, shares, docker_sockets, ..view.attachments.own_mounts() };
     let mut new = old.clone();
     if clears {
-        (new.shares, new.tmpfs, new.anonymous, new.anonymous_options) = Default::default();
+        (new.shares, new.tmpfs, new.docker_sockets, new.anonymous, new.anonymous_options) = Default::default();
         // The folders and anonymous volumes of a compose service are no volumes that the user has attached.
         new.mounts.retain(is_derived);
         // A writable copy is data of the VM's disk.
@@ -44,6 +45,7 @@ pub fn add(
         new.tmpfs.extend_from_slice(&added.tmpfs);
         new.anonymous.extend_from_slice(&added.anonymous);
         new.copies.extend_from_slice(&added.copies);
+        new.docker_sockets.extend_from_slice(&added.docker_sockets);
         new.shares.extend_from_slice(&added.shares);
     }
     new.shm_bytes = options.shm_size.map_or(old.shm_bytes, |_| given.shm_bytes);
@@ -52,7 +54,7 @@ pub fn add(
         (patch.as_object_mut(), difference(&json!(old), &json!(new)))
     {
         members
-            .retain(|name, _| !["mounts", "tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
+            .retain(|name, _| !["mounts", "tmpfs", "anonymous", "copies", "shares", "docker_sockets"].contains(&name.as_str()));
         members.extend(changes);
     }
     Ok(())

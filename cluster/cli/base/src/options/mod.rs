@@ -23,6 +23,8 @@ pub mod outbound;
 pub mod placement;
 pub mod process;
 pub mod pull;
+pub mod run;
+pub mod run_spec;
 pub mod secrets;
 pub mod settings;
 pub mod shares;

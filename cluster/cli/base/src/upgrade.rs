@@ -16,6 +16,11 @@ pub fn is_unknown(refusal: &Refusal) -> bool {
     }
 }
 
+/// Whether the node, or another member of its cluster, does not know a field of a request.
+pub fn is_too_new(refusal: &Refusal) -> bool {
+    is_unknown(refusal) || (refusal.status == 409 && refusal.error.message.contains("is being upgraded"))
+}
+
 /// Whether a node of the last release has denied the automatic removal of a VM. It names no field.
 pub fn denies_removal(refusal: &Refusal) -> bool {
     refusal.status == 403 && refusal.error.message.contains("vm:delete")

@@ -1,8 +1,8 @@
 //! Options of `run` for mounts: `-v`, `--mount` and `--tmpfs`, as in Docker.
 
-use blixard_api::attachments::{Attachments, DiskCopy, Mount, Tmpfs};
+use blixard_api::attachments::{Attachments, DiskCopy, DockerSocket, Mount, Tmpfs};
 use blixard_manifest::local::folder::{Folder, is_path};
-use blixard_manifest::local::host_paths::{is_needless, is_setting, refusal};
+use blixard_manifest::local::host_paths::{is_docker_socket, is_needless, is_setting, refusal};
 use blixard_manifest::syntax::mounts::{Source, parse_mount, parse_volume};
 use blixard_manifest::syntax::tmpfs::{parse_bytes, parse_tmpfs};
 use clap::Args;
@@ -20,7 +20,7 @@ pub struct MountOptions {
     /// volume. With `:ro` the VM cannot write there. With `:nocopy` an empty volume does not get the image's
     /// files. `:storage=NAME` puts a new volume on another storage than the VM's disk. A folder is shared
     /// if this computer is the VM's host; otherwise it needs `:ro` or `:copy`, and is copied. With `:copy` it
-    /// is always copied.
+    /// is always copied. `/var/run/docker.sock:/PATH` gives the VM Docker's API for its own project.
     #[arg(short = 'v', long = "volume", value_name = "SOURCE:/PATH[:ro]", value_parser = parse_volume)]
     pub volumes: Vec<Source>,
     /// The same in the other form of Docker: type=volume,src=NAME,dst=/PATH,readonly
@@ -40,6 +40,11 @@ pub struct MountOptions {
     /// Let the workload write only to its mounts
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub read_only: Option<bool>,
+}
+
+/// Whether it names a folder or file of this computer.
+fn is_local(source: &Source) -> bool {
+    is_path(&source.from) && !is_docker_socket(source.from.as_ref())
 }
 
 impl MountOptions {
@@ -78,6 +83,9 @@ impl MountOptions {
                 attachments.anonymous.push(path);
             }
         }
+        let sockets = self.all().filter(|source| is_path(&source.from) && !is_local(source));
+        let socket = |source: &Source| DockerSocket { path: source.to.clone(), read_only: source.read_only };
+        attachments.docker_sockets.extend(sockets.map(socket));
         attachments.tmpfs.extend_from_slice(&self.tmpfs);
         attachments.shm_bytes = self.shm_size.filter(|bytes| *bytes > 0);
         attachments.read_only_root = self.read_only == Some(true);
@@ -88,7 +96,7 @@ impl MountOptions {
     /// # Errors
     /// One of `--mount` does not exist, or its path in the VM is not possible.
     pub fn folders(&self) -> Result<Vec<Folder>, CliError> {
-        let needed = self.all().filter(|it| is_path(&it.from) && !is_needless(it.from.as_ref(), &it.to));
+        let needed = self.all().filter(|it| is_local(it) && !is_needless(it.from.as_ref(), &it.to));
         let folder = |source: &Source| {
             // A path of the system is refused later, with a better reason.
             let must_exist = source.must_exist && refusal(source.from.as_ref()).is_none();

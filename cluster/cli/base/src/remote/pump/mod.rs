@@ -10,6 +10,8 @@ use blixard_vmm_api::output::OutputStream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
+use crate::error::{CliError, code};
+
 /// An exec stream that did not end with an exit.
 #[derive(Debug, thiserror::Error)]
 pub enum PumpError {
@@ -27,6 +29,32 @@ pub enum PumpError {
     Output(#[source] io::Error),
 }
 
+impl From<PumpError> for CliError {
+    fn from(error: PumpError) -> Self {
+        match error {
+            PumpError::Output(error) => Self::Output(error),
+            other => {
+                let message = blixard_util::errors::chain(&other);
+                Self::Vm { message, suggestion: "blixard events".into(), code: code::OWN }
+            }
+        }
+    }
+}
+
+/// Takes the output of a guest.
+pub trait Viewer {
+    /// Takes one piece.
+    fn show(&mut self, from: OutputStream, bytes: &[u8]) -> impl Future<Output = Result<(), PumpError>>;
+}
+
+struct Call<F>(F);
+
+impl<F: AsyncFnMut(OutputStream, &[u8]) -> Result<(), PumpError>> Viewer for Call<F> {
+    async fn show(&mut self, from: OutputStream, bytes: &[u8]) -> Result<(), PumpError> {
+        (self.0)(from, bytes).await
+    }
+}
+
 /// Sends the `first` frame, then `input` and `events`, and calls `show` with all output until the exit.
 pub async fn converse(
     stream: impl AsyncRead + AsyncWrite,
@@ -35,14 +63,35 @@ pub async fn converse(
     mut events: mpsc::Receiver<Frame>,
     show: impl AsyncFnMut(OutputStream, &[u8]) -> Result<(), PumpError>,
 ) -> Result<WorkloadExit, PumpError> {
-    let start = exec::encode(first).ok_or(PumpError::TooLong)?;
+    exchange(stream, std::slice::from_ref(first), input, &mut events, &mut Call(show)).await
+}
+
+/// Like [`converse`], for input that arrives as frames.
+pub async fn relay(
+    stream: impl AsyncRead + AsyncWrite,
+    first: &[Frame],
+    frames: &mut mpsc::Receiver<Frame>,
+    viewer: &mut impl Viewer,
+) -> Result<WorkloadExit, PumpError> {
+    exchange(stream, first, None::<tokio::io::Empty>, frames, viewer).await
+}
+
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite,
+    first: &[Frame],
+    input: Option<impl AsyncRead + Unpin>,
+    events: &mut mpsc::Receiver<Frame>,
+    viewer: &mut impl Viewer,
+) -> Result<WorkloadExit, PumpError> {
+    let start: Option<Vec<_>> = first.iter().map(exec::encode).collect();
+    let start = start.ok_or(PumpError::TooLong)?.concat();
     let (read, mut write) = tokio::io::split(stream);
     let sending = async {
         write.write_all(&start).await?;
         write.flush().await?;
-        send_input(&mut write, input, &mut events).await
+        send_input(&mut write, input, events).await
     };
-    let receiving = receive(read, show);
+    let receiving = receive(read, viewer);
     tokio::pin!(sending, receiving);
     tokio::select! {
         result = &mut receiving => return result,
@@ -85,12 +134,12 @@ async fn send_input(
 
 async fn receive(
     mut read: impl AsyncRead + Unpin,
-    mut show: impl AsyncFnMut(OutputStream, &[u8]) -> Result<(), PumpError>,
+    viewer: &mut impl Viewer,
 ) -> Result<WorkloadExit, PumpError> {
     loop {
         match exec::receive(&mut read).await? {
-            Received::Stdout(bytes) => show(OutputStream::Stdout, &bytes).await?,
-            Received::Stderr(bytes) => show(OutputStream::Stderr, &bytes).await?,
+            Received::Stdout(bytes) => viewer.show(OutputStream::Stdout, &bytes).await?,
+            Received::Stderr(bytes) => viewer.show(OutputStream::Stderr, &bytes).await?,
             Received::Exit(exit) => return Ok(exit),
             Received::Refused(reason) => return Err(PumpError::Refused(reason)),
         }

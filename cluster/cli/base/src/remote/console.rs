@@ -4,38 +4,23 @@ use std::time::Duration;
 
 use blixard_api::client::{ByteStream, ClientError, LogsQuery, Stream};
 use blixard_api::endpoint;
+use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::output::OutputStream;
 use blixard_workflow::wait::VmRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
 
+use super::pump::{self, PumpError, Viewer};
 use crate::error::CliError;
 use crate::exit::ended;
 use crate::output::screen::Screen;
-use crate::output::terminal::DetachKeys;
 
 /// Pause before a log stream that ended before its VM is opened again.
 const AGAIN: Duration = Duration::from_millis(200);
 /// Longest time to wait for a VM to start before its console is opened.
 const BEGIN_TIME: Duration = Duration::from_secs(3600);
-
-/// How an attached console ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConsoleEnd {
-    /// The VM closed it.
-    Closed,
-    /// The user typed the detach keys.
-    Detached,
-}
-
-/// The same as [`follow`]. With `interactive`, connects standard input to the console instead.
-pub async fn follow_any(vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<(), CliError> {
-    if !interactive {
-        return follow(vm, raw).await;
-    }
-    match open_early(vm).await? {
-        Some(stream) => attach(stream, false).await.map(|_closed| ()),
-        None => Ok(()),
-    }
-}
+/// Phases in which a VM has a console, or no longer has one.
+pub const BEGUN: [&str; 5] = ["starting", "running", "stopping", "stopped", "failed"];
 
 /// Shows the log of a VM until the VM has ended.
 pub async fn follow(vm: VmRef<'_>, raw: bool) -> Result<(), CliError> {
@@ -103,50 +88,39 @@ pub async fn copy(mut stream: ByteStream, skip: usize, screen: &mut Screen) -> (
     }
 }
 
-/// Copies bytes both ways until the VM closes the console or, with `keys`, the user detaches.
-pub async fn attach(stream: Stream, keys: bool) -> Result<ConsoleEnd, CliError> {
+/// Sends the input among `frames` to the console, and shows its output until the VM closes it.
+pub async fn relay(
+    stream: Stream,
+    frames: &mut mpsc::Receiver<Frame>,
+    viewer: &mut impl Viewer,
+) -> Result<(), PumpError> {
     let (mut read, mut write) = tokio::io::split(stream);
     let typing = async {
-        let (mut input, mut buffer, mut detach) = (tokio::io::stdin(), vec![0; 4096], DetachKeys::default());
-        loop {
-            let length = input.read(&mut buffer).await.unwrap_or(0);
-            let typed = buffer.get(..length).unwrap_or_default();
-            let (bytes, left) = if keys { detach.feed(typed) } else { (typed.to_vec(), false) };
-            let sent = async {
-                write.write_all(&bytes).await?;
-                write.flush().await
-            };
-            if sent.await.is_err() || length == 0 {
-                // Keep showing the VM's output.
-                return std::future::pending().await;
-            }
-            if left {
-                return ConsoleEnd::Detached;
+        while let Some(frame) = frames.recv().await {
+            // A console has no size and no end of input. If it is closed, its output ends too.
+            if let Frame::Stdin(bytes) = frame {
+                pump::show(&mut write, &bytes).await.ok();
             }
         }
+        std::future::pending().await
     };
     let showing = async {
-        let (mut out, mut buffer) = (tokio::io::stdout(), vec![0; 16 << 10]);
-        loop {
-            // A broken connection counts as the end of the console.
-            let length = read.read(&mut buffer).await.unwrap_or(0);
-            if length == 0 {
-                return Ok(ConsoleEnd::Closed);
-            }
-            out.write_all(buffer.get(..length).unwrap_or_default()).await.map_err(CliError::Output)?;
-            out.flush().await.map_err(CliError::Output)?;
+        let mut buffer = vec![0; 16 << 10];
+        // A broken connection counts as the end of the console.
+        while let Ok(length @ 1..) = read.read(&mut buffer).await {
+            viewer.show(OutputStream::Stdout, buffer.get(..length).unwrap_or_default()).await?;
         }
+        Ok(())
     };
     tokio::select! {
-        end = typing => Ok(end),
+        never = typing => never,
         end = showing => end,
     }
 }
 
 /// Opens the console as soon as the VM has one. Returns `None` if the VM has already ended.
 pub async fn open_early(vm: VmRef<'_>) -> Result<Option<Stream>, CliError> {
-    let began = ["starting", "running", "stopping", "stopped", "failed"];
-    let view = vm.wait(&began, Some(BEGIN_TIME)).await?;
+    let view = vm.wait(&BEGUN, Some(BEGIN_TIME)).await?;
     if ended(&view) {
         return Ok(None);
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::dry_run::ExplainOptions;
 use crate::options::cloud_init::CloudInitOptions;
 use crate::options::job::JobOptions;
 use crate::options::pull::PullWhen;
@@ -99,4 +98,20 @@ pub struct RunOptions {
     pub cloud_init: CloudInitOptions,
     #[command(flatten)]
     pub job: JobOptions,
+}
+
+/// Options of `run` that start nothing.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Placement and restarts")]
+pub struct ExplainOptions {
+    /// Only print the node on which the VM would be placed
+    ///
+    /// The exit code is 5 if there is none.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print how many nodes each constraint rules out, and the score and cost of each; starts nothing
+    ///
+    /// It also prints the node, and has the same exit code as --dry-run.
+    #[arg(long)]
+    pub explain: bool,
 }
