@@ -13,7 +13,7 @@ use super::fields::map;
 use super::model::project::Model;
 use super::names::{plain, series, usual_image};
 use super::networks::{self, Membership};
-use super::storage::{secrets, sockets, volumes, volumes_from};
+use super::storage::{files, secrets, sockets, volumes, volumes_from};
 use super::tree::{Entry, Problem, problem};
 use super::wanted::{ComposeService, Wanted};
 use super::{dependencies, extension, jobs};
@@ -21,16 +21,27 @@ use super::{dependencies, extension, jobs};
 /// Translates a project.
 ///
 /// # Errors
-/// The first value that is not possible.
+/// All values that cannot be read, together with the refusals of all services.
 pub fn read(model: &Model) -> Result<Wanted, Problem> {
+    let mut refusals = Vec::new();
+    translate(model, &mut refusals).or_else(|error| {
+        Problem::check(refusals.into_iter().chain([error.clone()]))?;
+        Err(error)
+    })
+}
+
+/// Goes on after a problem as far as later steps do not depend on what was left out.
+fn translate(model: &Model, refusals: &mut Vec<Problem>) -> Result<Wanted, Problem> {
     let (document, name) = (&model.document, model.application.clone());
     check_name(&name, false).map_err(|why| {
         problem(1, format!("the name of the application {why}; give one with --project-name"))
     })?;
     let mut notes = model.inputs.reading.notes.clone();
     let variables = &|name: &str| model.inputs.variables.get(name).cloned();
-    let volumes = volumes::declared(document, &name, &mut notes)?;
-    let networks = networks::declared(document, &name, &mut notes)?;
+    let volumes = volumes::declared(document, &name, &mut notes);
+    let networks = networks::declared(document, &name, &mut notes);
+    let mut problems =
+        Vec::from_iter(volumes.as_ref().err().into_iter().chain(networks.as_ref().err()).cloned());
     let secrets = secrets::sources(document, variables)?;
     let mut reader = Reader { format: Format::Compose, variables, secrets, notes };
     for entry in map(document, "the file")? {
@@ -50,8 +61,17 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
         let mut node = entry.node.clone();
         // The model reads these files.
         node.retain(|field| field.key != "env_file" && field.key != "label_file");
-        drafts.push(reader.service(&entry.key, entry.line, &node)?);
+        match reader.service(&entry.key, entry.line, &node) {
+            Ok(draft) => drafts.push(draft),
+            Err(error) => problems.push(error),
+        }
     }
+    for mut service in drafts.iter().map(|draft| draft.service.clone()) {
+        files::judge_host_paths(&mut service, &model.inputs.folder);
+        refusals.extend(service.problems());
+    }
+    Problem::check(problems)?;
+    let (volumes, networks) = (volumes?, networks?);
     let inactive = model.inactive.iter().map(|entry| inactive(entry, &mut reader, &volumes)).collect();
     let mut wanted = Wanted { name: name.clone(), inactive, together: true, ..Wanted::default() };
     let mut members = drafts.into_iter().map(|draft| service(draft, &name)).collect::<Result<Vec<_>, _>>()?;

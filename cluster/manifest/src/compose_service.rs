@@ -90,7 +90,7 @@ impl Reader<'_> {
     /// Reads a service.
     ///
     /// # Errors
-    /// The first value that is not possible.
+    /// All values that cannot be read. The refusals of the service are then among them.
     pub fn service(&mut self, name: &str, line: usize, node: &Node) -> Result<Draft, Problem> {
         let place =
             if self.format == Format::Own { format!("vms.{name}") } else { format!("services.{name}") };
@@ -101,18 +101,13 @@ impl Reader<'_> {
         }
         let service = ComposeService { line, ..ServiceSpec::new(name, spec).into() };
         let mut draft = Draft { service, replicas: None, own_name: None, membership: Membership::default() };
+        let mut problems = Vec::new();
         for entry in extension::entries(node, &place)? {
-            let is_common =
-                process::FIELDS.contains(&entry.key.as_str()) || self.common(&mut draft, entry)?;
-            if self.format == Format::Compose {
-                let is_read = is_common || self.compose_only(&mut draft, &place, entry)?;
-                let refusal = support::judge(&place, entry, is_read, &mut self.notes).err();
-                draft.service.refusals.extend(refusal.map(|it| (it.line, it.message)));
-            } else if !is_common {
-                let known: Vec<&str> =
-                    OWN.into_iter().chain(extension::FIELDS).chain(process::FIELDS).collect();
-                return Err(problem(entry.line, unknown(&entry.key, &place, &known)));
-            }
+            problems.extend(self.field(&mut draft, &place, entry).err());
+        }
+        problems.extend(process::read(node).map(|read| draft.service.spec.process = read).err());
+        if !problems.is_empty() {
+            Problem::check(problems.into_iter().chain(draft.service.problems()))?;
         }
         if draft.service.job.is_some() && draft.service.balancer.is_some() {
             return Err(problem(
@@ -134,7 +129,6 @@ impl Reader<'_> {
         if spec.standby_ms.is_some_and(|ms| ms > 0) && spec.placement.constraints.iter().any(is_pin) {
             return Err(problem(line, format!("{place} is bound to one node, so it cannot have a standby")));
         }
-        spec.process = process::read(node)?;
         // The input of the console is always open.
         spec.process.stdin_open &= spec.stdio == Stdio::Recorded;
         // As in Docker, this replaces `restart`, whichever comes first.
@@ -146,6 +140,20 @@ impl Reader<'_> {
             spec.command = Some(vec![]);
         }
         Ok(draft)
+    }
+
+    fn field(&mut self, draft: &mut Draft, place: &str, entry: &Entry) -> Result<(), Problem> {
+        let is_common = process::FIELDS.contains(&entry.key.as_str()) || self.common(draft, entry)?;
+        if self.format == Format::Compose {
+            let is_read = is_common || self.compose_only(draft, place, entry)?;
+            let refusal = support::judge(place, entry, is_read, &mut self.notes).err();
+            let all = refusal.iter().flat_map(|first| std::iter::once(first).chain(&first.more));
+            draft.service.refusals.extend(all.map(|it| (it.line, it.message.clone())));
+        } else if !is_common {
+            let known: Vec<&str> = OWN.into_iter().chain(extension::FIELDS).chain(process::FIELDS).collect();
+            return Err(problem(entry.line, unknown(&entry.key, place, &known)));
+        }
+        Ok(())
     }
 
     /// Reads what both formats have. Returns false for anything else.
@@ -188,16 +196,15 @@ impl Reader<'_> {
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),
             "replicas" | "scale" => draft.replicas = Some(parsed(node, key, replicas)?),
             "ports" => {
-                for item in items(node) {
-                    attachments.ports.push(port(item)?);
-                }
+                let read = |item| port(item).map(|port| attachments.ports.push(port));
+                Problem::check(items(node).into_iter().map(read).filter_map(Result::err))?;
                 let mut seen = BTreeSet::new();
                 attachments.ports.retain(|port| port.host == 0 || seen.insert(port.to_string()));
             }
             "volumes" => {
-                for item in items(node) {
-                    mounts::read(service, item, self.format == Format::Compose, &mut self.notes)?;
-                }
+                let read =
+                    |item| mounts::read(service, item, self.format == Format::Compose, &mut self.notes);
+                Problem::check(items(node).into_iter().map(read).filter_map(Result::err))?;
             }
             "secrets" if self.format == Format::Own => {
                 for item in items(node) {

@@ -275,10 +275,10 @@ fn accepted(text: &str) -> Result<Wanted, Problem> {
 fn settings_that_cannot_be_ignored_safely_are_refused_with_the_reason() {
     for (text, part) in [
         ("services:\n  a:\n    command: x", "no image"),
-        ("services:\n  a: {image: a, network_mode: host}", "publish ports"),
+        ("services:\n  a: {image: a, network_mode: host}", "`ports: ["),
         ("services:\n  a: {image: a, devices: [/dev/kvm]}", "devices of the host"),
         ("services:\n  a: {image: a, gpus: all}", "devices of the host"),
-        ("services:\n  a: {image: a, volumes: ['/var/run/docker.sock:/var/run/docker.sock']}", "no Docker"),
+        ("services:\n  a: {image: a}\n  b: {image: a, network_mode: 'service:a'}", "here from a"),
         ("services:\n  a: {image: a, volumes: ['data:/data']}", "add it under `volumes`"),
         ("services:\n  a: {image: a, networks: [x]}", "add it under `networks`"),
         ("services:\n  a: {image: '${NO:?}'}", "has to be set"),

@@ -66,9 +66,19 @@ fn has_no_break_space(node: &Node) -> bool {
 
 /// The error for a problem in a file.
 pub fn wrong(path: &Path, error: &Problem) -> ManifestError {
+    all_wrong(std::iter::once(error).chain(&error.more).map(|error| (path, error.clone())))
+}
+
+/// The error for problems in files, with a line for each.
+pub fn all_wrong<'a>(problems: impl Iterator<Item = (&'a Path, Problem)>) -> ManifestError {
+    let lines = Vec::from_iter(problems.map(|(path, error)| format!("{}, {error}", path.display())));
     ManifestError::Usage {
-        message: format!("{}, {error}", path.display()),
-        suggestion: "docs/reference/compose-fields.md and docs/reference/application-file.md list the fields"
+        message: match lines.as_slice() {
+            [line] => line.clone(),
+            _ => format!("{} problems:\n  {}", lines.len(), lines.join("\n  ")),
+        },
+        suggestion: "/usr/share/doc/blixard/reference/compose-fields.md lists the fields, and \
+                     application-file.md beside it those of files with `vms`"
             .into(),
     }
 }

@@ -182,6 +182,37 @@ mod tests {
         assert_eq!(names, ["alices-shop-app", "bob-app", "bob-db", "shop", "app"]);
     }
 
+    fn read(text: &str) -> Result<Wanted, String> {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("compose.yaml");
+        std::fs::write(&path, text).unwrap();
+        load(&[path], &Choice::default()).and_then(Loaded::complete).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_refusal_lists_all_that_is_wrong() {
+        let file = "services:\n  a:\n    image: a\n    network_mode: host\n    devices:\n      - /dev/dri\n      \
+                    - /dev/kvm\n  b:\n    image: b\n    volumes: ['/proc:/host']\n    pid: host\n";
+        let lines = |text: &str| {
+            let error = read(text).unwrap_err();
+            let number = |rest: &str| rest.split_once(':').unwrap().0.parse::<u32>().unwrap();
+            Vec::from_iter(error.split("compose.yaml, line ").skip(1).map(number))
+        };
+        assert_eq!(lines(file), [4, 6, 7, 10, 11]);
+        let unreadable = "  c:\n    image: c\n    restart: often\n    uts: host\n    platform: linux/arm64\n";
+        assert_eq!(lines(&format!("{file}{unreadable}")), [4, 6, 7, 10, 11, 14, 15, 16]);
+    }
+
+    #[test]
+    fn the_socket_of_docker_is_no_file_of_this_computer() {
+        let file = "services:\n  a: {image: a, volumes: ['/var/run/docker.sock:/tmp/d.sock']}\n  \
+                    b: {image: a, volumes_from: ['a:ro']}";
+        for (service, read_only) in read(file).unwrap().services.iter().zip([false, true]) {
+            let socket = blixard_api::attachments::DockerSocket { path: "/tmp/d.sock".into(), read_only };
+            assert_eq!((&service.attachments.docker_sockets, service.folders.len()), (&vec![socket], 0));
+        }
+    }
+
     #[test]
     fn variables_and_files_beside_the_file_are_found() {
         let folder = tempfile::tempdir().unwrap();

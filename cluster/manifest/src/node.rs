@@ -59,11 +59,31 @@ pub struct Problem {
     pub line: usize,
     /// What is wrong, and what is possible.
     pub message: String,
+    /// What else is wrong, in later lines.
+    pub more: Vec<Problem>,
+}
+
+impl Problem {
+    /// Joins problems into one, in the order of their lines.
+    ///
+    /// # Errors
+    /// There is any.
+    pub fn check(problems: impl IntoIterator<Item = Self>) -> Result<(), Self> {
+        let mut all = Vec::new();
+        for mut one in problems {
+            let more = std::mem::take(&mut one.more);
+            all.extend(std::iter::once(one).chain(more));
+        }
+        all.sort_by_key(|one| one.line);
+        all.dedup();
+        let mut all = all.into_iter();
+        all.next().map_or(Ok(()), |first| Err(Self { more: all.collect(), ..first }))
+    }
 }
 
 /// A [`Problem`] at a line.
 pub fn problem(line: usize, message: impl Into<String>) -> Problem {
-    Problem { line, message: message.into() }
+    Problem { line, message: message.into(), more: Vec::new() }
 }
 
 impl Entry {

@@ -70,10 +70,12 @@ impl Notes {
         })
     }
 
-    /// The error for a problem, with its file and line.
+    /// The error for a problem and those that follow it, each with its file and line.
     pub fn error(&self, error: &Problem) -> ManifestError {
-        let file = self.further_file(error.line).unwrap_or(&self.first_file);
-        documents::wrong(file, &problem(error.line % LINES_PER_FILE, &error.message))
+        documents::all_wrong(std::iter::once(error).chain(&error.more).map(|error| {
+            let file = self.further_file(error.line).unwrap_or(&self.first_file);
+            (file.as_path(), problem(error.line % LINES_PER_FILE, &error.message))
+        }))
     }
 
     /// One line for each kind, in the order of the files.

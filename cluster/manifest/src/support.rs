@@ -82,7 +82,12 @@ const FIELDS: &[(&str, Support)] = &[
         ),
     ),
     ("provider models", Support::Refused("it needs a plugin of Docker; use a service with an image")),
-    ("use_api_socket", Support::Refused("there is no Docker that the VM could use; leave it out")),
+    (
+        "use_api_socket",
+        Support::Refused(
+            "a VM gets no registry credentials of yours; list /var/run/docker.sock:/var/run/docker.sock under `volumes`",
+        ),
+    ),
     ("credential_spec", Support::Refused("it is for Windows; leave it out")),
 ];
 
@@ -134,12 +139,12 @@ fn judge_path(parent: &str, path: &str, entry: &Entry, notes: &mut Notes) -> Res
         }
         Some(Support::Noted(why)) => notes.add(entry.line, &place, &format!("is left out: {why}")),
         Some(Support::Checked(check)) => {
-            for value in values {
+            let judge = |value: &Node| {
                 let short = short_form(value, &place)?;
-                check(&short).map_err(|why| {
-                    problem(value.line, format!("{place}: {short:?} is not possible: {why}"))
-                })?;
-            }
+                check(&short)
+                    .map_err(|why| problem(value.line, format!("{place}: {short:?} is not possible: {why}")))
+            };
+            Problem::check(values.into_iter().map(judge).filter_map(Result::err))?;
         }
         Some(Support::Refused(why)) if values.iter().any(|value| is_set(value)) => {
             return Err(problem(entry.line, format!("{place} is not possible: {why}")));

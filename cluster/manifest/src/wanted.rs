@@ -14,6 +14,7 @@ use blixard_api::project::Quota;
 
 use super::build::Section;
 use super::notes::Notes;
+use super::tree::{Problem, problem};
 use crate::local::folder::Folder;
 
 /// Why a named volume of the type tmpfs is refused, and what helps.
@@ -177,7 +178,13 @@ impl ComposeService {
     pub fn mounts_at(&self, path: &str) -> bool {
         let all = &self.attachments;
         let mounts = all.mounts.iter().map(|it| &it.path).chain(all.tmpfs.iter().map(|it| &it.path));
+        let mounts = mounts.chain(all.docker_sockets.iter().map(|it| &it.path));
         self.details.contains_key(path) || mounts.chain(&all.anonymous).any(|known| known == path)
+    }
+
+    /// Its refusals.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.refusals.iter().map(|(line, text)| problem(*line, text))
     }
 
     /// Mounts the chosen volumes instead of the folders in their `driver_opts`. Returns whether there is any.

@@ -3,7 +3,8 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-const ENGINE: &str = "it controls the container engine of this computer, which a VM cannot reach";
+const ENGINE: &str = "it belongs to the container engine of this computer; a VM can only get \
+    /var/run/docker.sock, which leads to the VMs of its project";
 const SOCKET: &str = "it leads to programs of this computer, which a VM reaches only over the network";
 const KERNEL: &str = "it shows the kernel of this computer, and a VM has its own";
 const DEVICE: &str = "it is a device of this computer, and a VM has its own devices";
@@ -33,6 +34,11 @@ pub fn is_setting(path: &Path) -> bool {
     is_listed(SETTINGS, path)
 }
 
+/// Whether this is Docker's socket. A VM gets one of its own in its place, which leads to its project.
+pub fn is_docker_socket(path: &Path) -> bool {
+    path.ends_with("docker.sock")
+}
+
 /// Whether this mount is left out, because the guest has its own version of it.
 pub fn is_needless(from: &Path, to: &str) -> bool {
     (is_listed(IN_EACH_GUEST, from) && is_listed(IN_EACH_GUEST, to.as_ref()))
@@ -57,7 +63,7 @@ pub fn refusal(path: &Path) -> Option<&'static str> {
 fn by_name(path: &Path) -> Option<&'static str> {
     let path =
         path.strip_prefix("/var/run").map_or_else(|_| path.to_owned(), |it| Path::new("/run").join(it));
-    if path.ends_with("docker.sock") || path.ends_with("podman.sock") {
+    if is_docker_socket(&path) || path.ends_with("podman.sock") {
         return Some(ENGINE);
     }
     let is_session = path.starts_with("/run/user") && ["pulse", "bus"].iter().any(|it| path.ends_with(it));

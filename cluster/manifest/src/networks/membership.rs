@@ -5,7 +5,7 @@ use blixard_api::nic::{NO_NETWORK, Nic};
 use crate::fields::{map, parsed, text, texts};
 use crate::notes::Notes;
 use crate::syntax::network::split_link;
-use crate::tree::{Entry, Node, Problem, Value, problem};
+use crate::tree::{Entry, Problem, Value, problem};
 use crate::wanted::ComposeService;
 
 /// What a service says about its networks.
@@ -49,7 +49,14 @@ pub fn read(
                 membership.nics.push(nic(network, &format!("{place}.networks.{}", network.key), notes)?);
             }
         }
-        "network_mode" => service.base.spec.network = mode(node, place)?,
+        "network_mode" => match text(node, key)? {
+            NO_NETWORK => service.base.spec.network = Some(NO_NETWORK.to_owned()),
+            "bridge" | "default" | "" => {}
+            mode => {
+                let text = format!("{place}.{key}: {mode:?} is not possible: {}", instead_of(mode));
+                service.refusals.push((node.line, text));
+            }
+        },
         "links" => membership.links.extend(links()?),
         "external_links" => attachments.links.extend(links()?),
         "mac_address" => {
@@ -63,20 +70,25 @@ pub fn read(
     Ok(true)
 }
 
-/// The network that `network_mode` names. `None`: the usual one.
-fn mode(node: &Node, place: &str) -> Result<Option<String>, Problem> {
-    let mode = text(node, "network_mode")?;
-    let why = match mode {
-        NO_NETWORK => return Ok(Some(mode.to_owned())),
-        "bridge" | "default" | "" => return Ok(None),
-        "host" => "a VM has a network of its own; leave it out, and publish ports",
-        _ if mode.contains(':') => {
-            "two VMs cannot share their addresses; leave it out and use the other's name instead of \
-             localhost, or run both programs in one service"
+/// What to write in place of a `network_mode` that shares a network stack. No file shows whether its program
+/// needs `localhost`, multicast or the other's routes, so nothing is chosen for the user.
+fn instead_of(mode: &str) -> String {
+    match mode.split_once(':') {
+        None if mode == "host" => {
+            "a VM has its own network stack. Replace this line by `ports: [\"PORT:PORT\"]` \
+            with each port on which the service listens. To reach a program on the host, add `extra_hosts: \
+            [\"host.docker.internal:host-gateway\"]`, and use that name instead of localhost"
+                .into()
         }
-        _ => "list that network under `networks`, with `external: true`",
-    };
-    Err(problem(node.line, format!("{place}.network_mode: {mode:?} is not possible: {why}")))
+        Some((_, other)) => format!(
+            "two VMs cannot share a network stack. Remove this line, move this service's `ports` here from \
+             {other}, and let both use each other's names instead of localhost. If {other} is a VPN or a tunnel, \
+             this service would then bypass it: set {other} as its proxy, or run both programs in one service"
+        ),
+        None => format!(
+            "write `networks: [{mode}]`, and at the top level `networks: {{{mode}: {{external: true}}}}`"
+        ),
+    }
 }
 
 fn nic(network: &Entry, place: &str, notes: &mut Notes) -> Result<(Nic, (i64, i64)), Problem> {

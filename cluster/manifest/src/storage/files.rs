@@ -13,7 +13,7 @@ use super::folder_volumes::absolute;
 use crate::error::ManifestError;
 use crate::local::folder::Folder;
 use crate::local::host_paths;
-use crate::tree::problem;
+use crate::tree::{Problem, problem};
 use crate::wanted::{ComposeService, Wanted};
 
 /// Finds the files of all services and jobs, and checks their mounts. Relative paths start from `base`.
@@ -29,10 +29,9 @@ pub fn complete(wanted: &mut Wanted, base: &Path, is_compose: bool) -> Result<()
     for service in wanted.services.iter_mut().chain(&mut wanted.declared).filter(|_| is_compose) {
         judge_host_paths(service, base);
     }
+    let all = wanted.services.iter().chain(&wanted.jobs);
+    Problem::check(all.flat_map(problems)).map_err(|all| wanted.notes.error(&all))?;
     for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
-        if let Some((line, text)) = service.refusals.first().cloned().or_else(|| wrong_mount(service)) {
-            return Err(wanted.notes.error(&problem(line, text)));
-        }
         let found = service.each_file().map(|(files, details)| match &details.content {
             Some(text) => Folder::inline(text.clone().into_bytes(), &files.to),
             None => {
@@ -46,7 +45,7 @@ pub fn complete(wanted: &mut Wanted, base: &Path, is_compose: bool) -> Result<()
 }
 
 /// Refuses the system paths of this computer, apart from settings such as its time zone.
-fn judge_host_paths(service: &mut ComposeService, base: &Path) {
+pub(crate) fn judge_host_paths(service: &mut ComposeService, base: &Path) {
     for files in &service.base.files {
         let path = absolute(&files.from, base);
         let Some(details) = service.details.get_mut(&files.to).filter(|it| !it.is_copy) else { continue };
@@ -58,16 +57,16 @@ fn judge_host_paths(service: &mut ComposeService, base: &Path) {
     }
 }
 
-/// What the node would refuse.
-fn wrong_mount(service: &ComposeService) -> Option<(usize, String)> {
+/// The refusals of a service, and the mounts that the node would refuse.
+fn problems(service: &ComposeService) -> Vec<Problem> {
     let mut all = service.attachments.clone();
     all.copies.extend(service.each_file().map(|(files, details)| DiskCopy {
         path: files.to.clone(),
         mode: details.mode,
         ..DiskCopy::default()
     }));
-    let (_, text) = all.check_mounts().into_iter().next()?;
-    Some((service.line, format!("{}: {text}", service.name)))
+    let of_mount = |(_, text)| problem(service.line, format!("{}: {text}", service.name));
+    service.problems().chain(all.check_mounts().into_iter().map(of_mount)).collect()
 }
 
 pub(super) fn folder_of(files: &CopiedFiles, base: &Path, must_exist: bool) -> Result<Folder, ManifestError> {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use blixard_api::application_spec::{CopiedFiles, DiskData};
-use blixard_api::attachments::{AnonymousOptions, Mount, Tmpfs};
+use blixard_api::attachments::{AnonymousOptions, DockerSocket, Mount, Tmpfs};
 use blixard_api::volume::check_volume_name;
 
 use crate::fields::{items, map, mib, parsed, text, texts, truth, unknown};
@@ -81,9 +81,11 @@ pub fn read(
     } else if !is_path(&mount.volume) {
         service.copied_volumes.extend(details.asks_copy.then(|| mount.path.clone()));
         service.attachments.mounts.push(mount);
-    } else if mount.volume.ends_with("docker.sock") {
-        let text = format!("volumes: {:?}: there is no Docker that the VM could use", mount.volume);
-        return Err(problem(node.line, text));
+    } else if host_paths::is_docker_socket(Path::new(&mount.volume)) {
+        service
+            .attachments
+            .docker_sockets
+            .push(DockerSocket { path: mount.path, read_only: mount.read_only });
     } else if !host_paths::is_needless(Path::new(&mount.volume), &mount.path) {
         let files = CopiedFiles { from: mount.volume, to: mount.path, read_only: mount.read_only };
         service.add_files(files, FileDetails { line: node.line, ..details });

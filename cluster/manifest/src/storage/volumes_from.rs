@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use blixard_api::application_spec::CopiedFiles;
-use blixard_api::attachments::Mount;
+use blixard_api::attachments::{DockerSocket, Mount};
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
 
 use crate::fields::texts;
@@ -53,6 +53,12 @@ fn add(service: &mut ComposeService, source: &ComposeService, read_only: bool) {
                 .attachments
                 .mounts
                 .push(Mount { read_only: read_only || mount.read_only, ..mount.clone() });
+        }
+    }
+    for socket in &source.attachments.docker_sockets {
+        if !service.mounts_at(&socket.path) {
+            let socket = DockerSocket { read_only: read_only || socket.read_only, ..socket.clone() };
+            service.attachments.docker_sockets.push(socket);
         }
     }
     for (files, details) in source.each_file() {
