@@ -12,6 +12,7 @@
 #   tests/prerequisites.sh images      the programs with which people build and serve images
 #   tests/prerequisites.sh registry    a registry server, and the programs that set it up
 #   tests/prerequisites.sh postgres    the server that `postgres.sh` puts into an image
+#   tests/prerequisites.sh pebble      the server for certificates that `traefik.sh` copies
 #   tests/prerequisites.sh ceph        the servers and clients of Ceph, for suites
 #   tests/prerequisites.sh file-system the library with which pjdfstest is built
 #   tests/prerequisites.sh rig         the rig and the lab
@@ -175,6 +176,10 @@ for group in "$@"; do
         ;;
     postgres)
         ls /usr/lib/postgresql/*/bin/initdb >/dev/null 2>&1 || missing="$missing postgresql"
+        ;;
+    pebble)
+        program pebble pebble
+        program openssl openssl
         ;;
     ceph)
         for name in mon mgr osd; do program ceph-$name ceph-$name; done

@@ -42,6 +42,8 @@ fn setup() -> Result<Vec<Command>> {
         short_name: String::new(),
         ipv4_names_only: true,
         ip_range: None,
+        labels: Default::default(),
+        annotations: Default::default(),
         more_v4: Vec::new(),
         grows: false,
         allowed: Default::default(),

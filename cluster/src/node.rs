@@ -32,10 +32,10 @@ use crate::background::lease::Renewer;
 use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
-    addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, expiry,
-    full_disk, heartbeats, job_images, job_results, jobs, keep, link, lost_nodes, membership, memory_keys,
-    mesh, moves, notify, paths, replicas, reserve, resolvers, rollouts, schedules, secret_delivery,
-    secret_keys, standbys, state_backups, stored_values, subnets, sweep, telemetry, upkeep,
+    addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, docker_sockets, events,
+    expiry, full_disk, heartbeats, job_images, job_results, jobs, keep, link, lost_nodes, membership,
+    memory_keys, mesh, moves, notify, paths, replicas, reserve, resolvers, rollouts, schedules,
+    secret_delivery, secret_keys, standbys, state_backups, stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -142,6 +142,7 @@ async fn start<S: Storage>(
     let unix = serve::unix(&config.socket, config.socket_mode, config.socket_group.as_deref())?;
     let for_names = http::names::folder(&config.socket).join("node.sock");
     let for_names = serve::unix(&for_names, http::names::SOCKET_MODE, None)?;
+    let for_vms = serve::unix(&http::for_vms::path(&config.socket), http::for_vms::SOCKET_MODE, None)?;
     let tcp = match config.listen {
         Some(address) => Some(serve::tcp(address).await?),
         None => None,
@@ -180,7 +181,7 @@ async fn start<S: Storage>(
     };
     let consensus = match opened.await {
         Err(damage) if damage.is_damage() || damage.missing_keys().is_some() => {
-            drop((tcp, for_names));
+            drop((tcp, for_names, for_vms));
             return rebuild_state(config, damage, tls, unix, stop).await;
         }
         opened => opened?,
@@ -190,7 +191,7 @@ async fn start<S: Storage>(
         consensus.replayed().await?;
     }
     if consensus.must_convert() {
-        drop((tcp, for_names));
+        drop((tcp, for_names, for_vms));
         return upgrade::convert(config, consensus, tls, blobs, unix, stop, ready).await;
     }
     if alone {
@@ -390,6 +391,14 @@ async fn start<S: Storage>(
     driver.start("socket for names", |stop| {
         serve::serve(for_names, http::names::router(Arc::clone(&api)), stop)
     });
+    driver.start("socket for VMs", |stop| {
+        serve::tuned(for_vms, http::for_vms::router(Arc::clone(&api)), config.tuning.clone(), stop)
+    });
+    let sockets = docker_sockets::Sockets {
+        gateway: config.agent.with_file_name(blixard_api::docker_socket::GATEWAY_SOCKET),
+        node: http::for_vms::path(&config.socket),
+    };
+    driver.start("Docker's sockets", |stop| docker_sockets::run(Arc::clone(&api), sockets, stop));
     driver.start("API socket", |stop| serve::tuned(unix, router, config.tuning.clone(), stop));
     driver.start("auto-remove", |stop| auto_remove::run(consensus.clone(), Arc::clone(&hooks), stop));
     driver.start("expiry", |stop| expiry::run(consensus.clone(), Arc::clone(&hooks), stop));

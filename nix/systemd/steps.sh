@@ -122,6 +122,7 @@ restart_services() {
     # Restart one after the other. The guard and the agent stand in for each other.
     $invoke restart blixard-netd.socket blixard-guard.service
     # These restart their services too, if those run.
+    $invoke restart blixard-docker.socket
     [ ! -e $libexec/blixard-link ] || $invoke restart blixard-link.socket
     [ ! -e $libexec/blixard-rbd ] || $invoke restart blixard-rbd.socket
     # The node looks at its start whether the name server runs.
@@ -185,11 +186,11 @@ forget_settings() {
         cat >&2 <<'TEXT'
 blixard: the disks of VMs, the volumes and the node's state stay in /var/lib/blixard. To delete them for good:
     rm -rf /var/lib/blixard
-    for user in blixard blixard-link blixard-names blixard-net blixard-vms; do userdel $user; done
+    for user in blixard blixard-docker blixard-link blixard-names blixard-net blixard-vms; do userdel $user; done
 TEXT
         return 0
     fi
-    for user in blixard blixard-link blixard-names blixard-net blixard-vms; do
+    for user in blixard blixard-docker blixard-link blixard-names blixard-net blixard-vms; do
         ! getent passwd $user >/dev/null || userdel $user
         ! getent group $user >/dev/null || groupdel $user
     done

@@ -152,6 +152,7 @@ actions! {
     AddressAdd = "address:add", Write, Project;
     AddressRelease = "address:release", Write, Project;
     ShareMount = "share:mount", Write, Project;
+    VmDockerSocket = "vm:docker-socket", Write, Project;
     KeptDiskAttach = "kept-disk:attach", Write, Project;
     KeptDiskAdopt = "kept-disk:adopt", Write, Project;
     KeptDiskDelete = "kept-disk:delete", Write, Project;

@@ -1,4 +1,4 @@
-//! The limits for the annotations of VMs.
+//! The limits for the annotations of VMs and networks.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-pub use blixard_vmm_api::guest::stack::{AnonymousOptions, DiskCopy, Tmpfs};
+pub use blixard_vmm_api::guest::stack::{AnonymousOptions, DiskCopy, DockerSocket, Tmpfs};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
@@ -47,6 +47,10 @@ pub struct Attachments {
     /// The options of anonymous volumes, by their paths.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub anonymous_options: BTreeMap<String, AnonymousOptions>,
+    /// Sockets in the guest at which Docker's API answers, for the VM's project. They need the action
+    /// `vm:docker-socket`, and all actions that they give. Either all are read-only or none is.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub docker_sockets: Vec<DockerSocket>,
     /// Size of `/dev/shm`. Absent: half of the VM's memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shm_bytes: Option<u64>,

@@ -41,6 +41,9 @@ pub struct Event {
     pub reason: String,
 }
 
+/// The reason of `starting` for a boot without the workload.
+pub const RESCUE_REASON: &str = "without its workload";
+
 /// All actions that this version knows.
 pub const ACTIONS: [&str; 45] = [
     "agent-back",

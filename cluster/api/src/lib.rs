@@ -65,6 +65,7 @@ pub mod backup_restore;
 pub mod client;
 pub mod cluster;
 pub mod docker_names;
+pub mod docker_socket;
 pub mod drain;
 #[cfg(feature = "client")]
 pub mod endpoint;

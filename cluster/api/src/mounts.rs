@@ -122,6 +122,7 @@ impl Attachments {
         self.shares.retain(|it| it.path != path);
         self.tmpfs.retain(|it| it.path != path);
         self.copies.retain(|it| it.path != path);
+        self.docker_sockets.retain(|it| it.path != path);
         self.anonymous.retain(|it| it != path);
         self.anonymous_options.remove(path);
     }
@@ -143,6 +144,11 @@ impl Attachments {
             all.push(("copies", &copy.path, problem.or(too_long(&copy.path))));
         }
         all.extend(self.anonymous.iter().map(|path| ("anonymous", path, too_long(path))));
+        for socket in &self.docker_sockets {
+            let differs = self.docker_sockets.iter().any(|other| other.read_only != socket.read_only);
+            let problem = differs.then_some("either all of Docker's sockets are read-only or none is");
+            all.push(("docker_sockets", &socket.path, problem));
+        }
         all.extend(self.secrets.iter().filter_map(|it| Some(("secrets", it.path.as_ref()?, None))));
         all
     }

@@ -35,6 +35,12 @@ pub struct CreateNetwork {
     /// The part of the subnet for VMs without a fixed address, such as `10.64.8.0/21`. Absent: all of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_range: Option<String>,
+    /// Labels for selection: at most 1,024, with up to 64 KiB together.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Any text for other tools: at most 1,024 entries, with up to 64 KiB together.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// Body of a request that changes a network. What is absent stays as it is.
@@ -98,6 +104,12 @@ pub struct NetworkView {
     /// The part of the subnet for VMs without a fixed address, such as `10.64.8.0/21`. Absent: all of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_range: Option<String>,
+    /// Labels for selection: at most 1,024, with up to 64 KiB together.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Any text for other tools: at most 1,024 entries, with up to 64 KiB together.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 fn yes() -> bool {

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use blixard_api::docker_socket::CALLER_PREFIX;
+use blixard_api::rights::Rights;
 use blixard_api::{ProjectName, ProjectStr};
 use serde::{Deserialize, Serialize};
 
 use super::sha256_hex;
 use crate::state::access::AllPolicies;
-use crate::state::{ApiTokenRecord, Resource, State};
+use crate::state::{ApiTokenRecord, Resource, State, VmRecord};
 
 /// Why a token is refused.
 pub const UNKNOWN_TOKEN: &str = "this token is unknown or has expired";
@@ -64,8 +66,26 @@ fn in_time(token: &ApiTokenRecord, now_ms: u64) -> bool {
     token.expires_at_ms.is_none_or(|end| end > now_ms)
 }
 
+/// The token of the newest start of a VM, if that has Docker's socket. The state does not store it. In place
+/// of a digest it names the start, so that other nodes can check it without a secret.
+pub fn token_of_vm(vm: &VmRecord) -> Option<ApiTokenRecord> {
+    let role = vm.config().attachments.docker_role()?;
+    Some(ApiTokenRecord {
+        name: format!("{CALLER_PREFIX}{}/{}", vm.project, vm.name),
+        sha256: format!("{CALLER_PREFIX}{}:{}", vm.id, vm.start),
+        created_at_ms: 0,
+        expires_at_ms: None,
+        rights: Rights { role, projects: vec![vm.project.clone()] },
+        last_used_ms: None,
+    })
+}
+
 /// Returns true if a token with this digest exists and has not expired.
 pub fn holds(state: &State, sha256: &str, now_ms: u64) -> bool {
+    if let Some((id, _)) = sha256.strip_prefix(CALLER_PREFIX).and_then(|rest| rest.split_once(':')) {
+        let vm = id.parse().ok().and_then(|id| state.vm(id));
+        return vm.and_then(|vm| token_of_vm(vm)).is_some_and(|token| token.sha256 == sha256);
+    }
     state.api_tokens().any(|token| token.sha256 == sha256 && in_time(token, now_ms))
 }
 

@@ -191,6 +191,7 @@ mod tests {
             unused,
             [
                 Action::ShareMount,
+                Action::VmDockerSocket,
                 Action::NetworkChooseAddresses,
                 Action::VmPublishSsh,
                 Action::VmTolerate,

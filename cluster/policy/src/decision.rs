@@ -117,6 +117,9 @@ pub fn decide(
     action: Action,
     resource: &Resource,
 ) -> Decision {
+    if !principal.can_be_permitted(action, resource) {
+        return Decision::Unpermitted;
+    }
     if let Some(wider) = action.of_cluster()
         && let Some(forbidding) = cluster.forbidding(wider)
     {

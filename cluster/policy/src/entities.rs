@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
+use blixard_api::docker_socket;
 use blixard_api::rights::{Rights, Role};
 use blixard_api::{ProjectName, ProjectStr};
 use cedar_policy::{
@@ -45,6 +46,20 @@ impl Principal {
     /// Whether it is an admin of the whole cluster.
     pub fn is_admin(&self) -> bool {
         self.rights.iter().any(|rights| rights.allow_everywhere(Role::Operator))
+    }
+
+    /// Whether it is a VM that calls through Docker's socket.
+    pub fn is_vm(&self) -> bool {
+        self.is_token && self.name.starts_with(docker_socket::CALLER_PREFIX)
+    }
+
+    /// Whether any policy could permit the request. None gives a VM more than its socket does.
+    pub(crate) fn can_be_permitted(&self, action: Action, resource: &Resource) -> bool {
+        let gives = |rights: &Rights| {
+            rights.projects.contains(&resource.project)
+                && docker_socket::actions(rights.role).any(|given| given == action)
+        };
+        !self.is_vm() || action.group() == crate::Group::Public || self.rights.iter().any(gives)
     }
 
     fn entity(&self) -> Result<Entity, String> {

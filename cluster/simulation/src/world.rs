@@ -372,6 +372,8 @@ impl World {
             short_name: String::new(),
             ipv4_names_only: true,
             ip_range: None,
+            labels: Default::default(),
+            annotations: Default::default(),
             more_v4: Vec::new(),
             grows: false,
             allowed: Default::default(),

@@ -32,6 +32,7 @@
 //! * `job_images`, `job_results`: convert the images of jobs, and record how their VMs have ended
 //! * `memory_keys`: gives the agent the keys for the saved memory of VMs with secrets
 //! * `secret_keys`, `secret_delivery`: fetch the keys of secrets, and give guests their secrets
+//! * `docker_sockets`: connects the clients of Docker's socket in guests to the gateway
 //! * `audit`, `audit_notes`: trim and complete the audit log, and add requests that change nothing
 //! * `stored_values`: keeps the encryption of this node's files up to date
 //! * `sweep`, `reserve`: remove content that is not needed, and keep a reserve of disk space
@@ -51,6 +52,7 @@ pub(crate) mod auto_remove;
 pub(crate) mod backends;
 pub(crate) mod backup_restores;
 pub(crate) mod backups;
+pub(crate) mod docker_sockets;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub(crate) mod expiry;

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use blixard_agent_api::Phase;
 use blixard_api::secret::{SECRETS_MAX, SecretUse};
-use blixard_vmm_api::guest::frame::{self, Frame};
+use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::guest::secret::Secret;
 use blixard_vmm_api::signal;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::local::Seen;
 use crate::operations::secrets::delivery::{PAUSE, Version, Wanted, start};
-use crate::operations::vms::streams::Kind;
+use crate::operations::vms::streams::{Kind, read_frame};
 use crate::operations::{Api, Shared};
 use crate::state::selection::{self, Selection};
 use crate::state::{State, VmRecord};
@@ -137,8 +137,8 @@ async fn deliver(api: &Api, wanted: &Wanted) -> Result<Vec<u8>, String> {
 /// Sends the frames and reads the reply, which has at most two frames.
 async fn converse(mut stream: UnixStream, request: &[u8]) -> io::Result<Result<Vec<u8>, String>> {
     stream.write_all(request).await?;
-    let (outdated, last) = match read_frame(&mut stream).await? {
-        Frame::Stdout(outdated) => (outdated, read_frame(&mut stream).await?),
+    let (outdated, last) = match read_frame(&mut stream, REPLY_BYTES_MAX).await? {
+        Frame::Stdout(outdated) => (outdated, read_frame(&mut stream, REPLY_BYTES_MAX).await?),
         last => (Vec::new(), last),
     };
     match last {
@@ -147,14 +147,4 @@ async fn converse(mut stream: UnixStream, request: &[u8]) -> io::Result<Result<V
         Frame::Refused(_) => Ok(Err("the guest refuses them; its console may show why".into())),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
-}
-
-async fn read_frame(stream: &mut UnixStream) -> io::Result<Frame> {
-    let mut header = [0; frame::HEADER];
-    stream.read_exact(&mut header).await?;
-    let decoded = frame::decode_header(header).ok().filter(|(_, length)| *length <= REPLY_BYTES_MAX);
-    let (kind, length) = decoded.ok_or(io::ErrorKind::InvalidData)?;
-    let mut payload = vec![0; length];
-    stream.read_exact(&mut payload).await?;
-    Frame::decode(kind, payload, |_| None).map_err(|_| io::ErrorKind::InvalidData.into())
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use blixard_api::attachments::{Attachments, Mount, Port};
+use blixard_api::attachments::{Attachments, DockerSocket, Mount, Port};
 use blixard_api::service::ServiceConfig;
 use blixard_api::share::ShareMount;
 use blixard_api::vm::VmSpec;
@@ -124,6 +124,8 @@ pub struct Subject {
     mounts: Vec<Mount>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     shares: Vec<ShareMount>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    docker_sockets: Vec<DockerSocket>,
     #[serde(skip_serializing_if = "Option::is_none")]
     network: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -161,6 +163,7 @@ impl Subject {
             labels: spec.labels.clone(),
             mounts: attachments.mounts.clone(),
             shares: attachments.shares.clone(),
+            docker_sockets: attachments.docker_sockets.clone(),
             network: spec.network.clone(),
             more_networks: attachments.more_nics.iter().map(|nic| nic.network.clone()).collect(),
             ports: attachments.ports.clone(),

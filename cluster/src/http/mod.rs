@@ -6,12 +6,14 @@
 //! * `raw_stream`, `websocket`: connections that become streams
 //! * `internal`: the routes for other members; `in_process`: the connections of rollouts to the routes
 //! * `names`, `metrics`, `probes`: the routes for the name server, Prometheus and load balancers
+//! * `for_vms`: the socket of the gateway that serves Docker's API to VMs
 //! * `finish`, `observed`, `request_log`: the id, metrics, span and log line of each request
 
 mod adapter;
 mod body;
 mod connection_limits;
 mod finish;
+pub(crate) mod for_vms;
 pub(crate) mod in_process;
 pub(crate) mod internal;
 pub(crate) mod metrics;

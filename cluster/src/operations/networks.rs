@@ -84,8 +84,12 @@ impl Operation for endpoint::CreateNetwork {
         let expected = cx.expected()?;
         let mut parsed = body.parse()?;
         let mut wanted = Wanted::Size(PREFIX);
-        if let Some(CreateNetwork { name, subnet, ip_range, .. }) = &parsed.value {
+        if let Some(CreateNetwork { name, subnet, ip_range, labels, annotations, .. }) = &parsed.value {
             validate::names(&cx.project, Some(name), &mut parsed.details);
+            let of_labels = blixard_api::labels::problems(labels).into_iter().map(|it| ("labels", it));
+            let of_annotations = blixard_api::annotations::problem(annotations).map(|it| ("annotations", it));
+            let problems = of_labels.chain(of_annotations);
+            parsed.details.extend(problems.map(|(field, (code, text))| detail(field, code, text)));
             if name == NO_NETWORK {
                 let text = format!("{NO_NETWORK:?} stands for VMs without a network");
                 parsed.details.push(detail("name", "bad_format", text));
@@ -211,6 +215,8 @@ pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView
         ipv6_names: !network.ipv4_names_only,
         internal: !network.nat,
         ip_range: network.ip_range.map(|range| range.to_string()),
+        labels: network.labels.clone(),
+        annotations: network.annotations.clone(),
     }
 }
 
@@ -323,6 +329,8 @@ impl Api {
                 internal: settings.internal,
                 ip_range: settings.ip_range.as_ref().and_then(|range| range.parse().ok()),
                 ipv4_names_only,
+                labels: settings.labels.clone(),
+                annotations: settings.annotations.clone(),
             };
             let list = Resource::Networks(split_name(DEFAULT_PROJECT, name).0.to_owned());
             let command = conditions::only_if(expected, list, Command::Network(command));

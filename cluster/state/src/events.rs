@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use blixard_agent_api::report::ReasonKind;
-use blixard_api::event::{Event, Subject};
+use blixard_api::event::{Event, RESCUE_REASON, Subject};
 use blixard_api::moves::MovePhase;
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{MoveId, ProjectStr, VmId};
@@ -253,7 +253,7 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
             Command::StartVm { .. } | Command::Vm { change: VmChange::Resume(_), .. } => {
                 ("starting", "requested".into())
             }
-            Command::RescueVm { .. } => ("starting", "without its workload".into()),
+            Command::RescueVm { .. } => ("starting", RESCUE_REASON.into()),
             Command::RestartVm { .. } | Command::UpdateVm { .. } => ("restarted", "requested".into()),
             Command::Vm { change: VmChange::Unhealthy { .. }, .. } => ("restarted", "it is unhealthy".into()),
             Command::Vm { change: VmChange::Place { .. }, .. } => {

@@ -75,6 +75,8 @@ pub fn init(prefix: u8) -> Command {
         short_name: String::new(),
         ipv4_names_only: false,
         ip_range: None,
+        labels: Default::default(),
+        annotations: Default::default(),
         more_v4: Vec::new(),
         grows: false,
         allowed: Default::default(),
@@ -100,6 +102,8 @@ pub fn network(project: &str) -> Command {
         v6: Subnet { gateway: gateway(format!("fd01:{number}::1")), prefix: 64 },
         ipv4_names_only: false,
         ip_range: None,
+        labels: Default::default(),
+        annotations: Default::default(),
         internal: false,
         grows: false,
     })

@@ -26,6 +26,7 @@ mod cluster;
 mod common;
 mod conditions;
 mod devices;
+mod docker_socket;
 mod doctor;
 mod endurance;
 mod expiry;

@@ -17,6 +17,17 @@ fn with_ports(number: u128, ports: Value) -> Value {
 }
 
 #[test]
+fn a_network_keeps_its_labels_and_annotations() {
+    let (node, path) = (Node::alone(), "/v1/projects/shop/networks");
+    let mut wanted = json!({"name": "db", "labels": {"": "empty"}, "annotations": {"note": "text"}});
+    assert_eq!(node.post(path, &wanted).details(), [("labels".into(), "bad_format".into())]);
+    wanted["labels"] = json!({"tier": "data"});
+    assert_eq!(node.post(path, &wanted).status, 201);
+    let stored = node.get(&format!("{path}/db")).json();
+    assert_eq!((&stored["labels"], &stored["annotations"]), (&wanted["labels"], &wanted["annotations"]));
+}
+
+#[test]
 fn the_first_vm_of_a_project_creates_its_network_which_can_allow_others() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     let networks =

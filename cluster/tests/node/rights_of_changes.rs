@@ -33,6 +33,10 @@ const WITHOUT_REQUEST: &[(Action, &str)] = &[
     (Action::VmPublishSsh, "the node refuses the port 22 if the machine of the test runs an SSH server"),
     (Action::VmPreemptOthers, "without it a request succeeds too, and the VM preempts only its project"),
     (Action::ShareMount, "a viewer is refused for vm:create first; vm_admission.rs checks it with a policy"),
+    (
+        Action::VmDockerSocket,
+        "a viewer is refused for vm:create first; vm_admission.rs checks it with a policy",
+    ),
     (Action::DeviceUse, "it needs a host with devices; devices.rs checks the roles"),
     (Action::VmMigrate, "an operator of a project also lacks node:read; moves.rs checks the roles"),
     (Action::MoveCancel, "it needs a move; moves.rs checks the roles"),

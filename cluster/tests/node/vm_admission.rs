@@ -49,6 +49,12 @@ fn settings() -> Vec<Setting> {
             then: [Denied, Denied, Denied, Unfit("cannot be forked"), Denied],
         },
         Setting {
+            action: "vm:docker-socket",
+            patch: json!({"attachments": {"docker_sockets": [{"path": "/run/docker.sock"}]}}),
+            holds: |it| it["attachments"]["docker_sockets"][0].is_object(),
+            then: [Denied, Denied, Denied, Harmless, Denied],
+        },
+        Setting {
             action: "vm:tolerate",
             patch: placed(json!({"tolerations": [{"key": "gpu"}]})),
             holds: |it| it["spec"]["placement"]["tolerations"][0].is_object(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::docker_socket::Greeting;
 use crate::token::Access;
 
 /// The address that is used when the user names none.
@@ -29,6 +30,8 @@ pub enum Host {
     Https(String, Option<Box<Access>>),
     /// The node of this process.
     InProcess(Dialer),
+    /// The node of this host, in the name of a VM that has Docker's socket.
+    ForVm(Box<Greeting>),
 }
 
 /// Opens connections to a server in this process.
@@ -87,6 +90,7 @@ impl fmt::Display for Host {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
             Self::InProcess(_) => f.write_str("its own routes"),
+            Self::ForVm(_) => f.write_str("the host of this VM"),
             Self::Http(authority) => write!(f, "http://{authority}"),
             Self::Https(authority, _) => write!(f, "https://{authority}"),
         }
@@ -97,7 +101,7 @@ impl Host {
     /// Value of the `Host` header.
     pub(super) fn authority(&self) -> &str {
         match self {
-            Self::Unix(_) | Self::InProcess(_) => "localhost",
+            Self::Unix(_) | Self::InProcess(_) | Self::ForVm(_) => "localhost",
             Self::Http(authority) | Self::Https(authority, _) => authority,
         }
     }
@@ -111,10 +115,11 @@ impl Host {
         }
     }
 
-    /// The secret to send, over TLS only.
+    /// The secret to send. It never passes a network without TLS.
     pub(super) fn bearer(&self) -> Option<&str> {
         match self {
             Self::Https(_, Some(access)) => Some(&access.secret),
+            Self::ForVm(vm) => Some(&vm.token),
             _ => None,
         }
     }
@@ -124,6 +129,7 @@ impl Host {
             match self {
                 Self::InProcess(Dialer(dial)) => Ok::<Box<dyn Connection>, _>(Box::new(dial())),
                 Self::Unix(path) => Ok(Box::new(UnixStream::connect(path).await?) as _),
+                Self::ForVm(vm) => Ok(Box::new(UnixStream::connect(&vm.node).await?) as _),
                 Self::Http(authority) => {
                     let stream = TcpStream::connect(authority).await?;
                     stream.set_nodelay(true)?;

@@ -139,7 +139,8 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
         NetworkCommand::Disconnect { network, vm } => change_nic(context, &vm, &network, None).await,
         NetworkCommand::Create { subnet, gateway, ip_range, internal, driver: _, ipv6_names, name } => {
             let subnet = subnet.map(|subnet| with_gateway(subnet, gateway)).transpose()?;
-            let request = CreateNetwork { name, subnet, ipv6_names, internal, ip_range };
+            let request =
+                CreateNetwork { name, subnet, ipv6_names, internal, ip_range, ..Default::default() };
             let view = client.call(endpoint::CreateNetwork.at([project]).json(&request)).await?;
             created(context.output, &view, &view.name)
         }

@@ -237,6 +237,8 @@ fn network_command(dice: &mut Dice) -> Command {
             v6: Subnet { gateway: v6.into(), prefix: 64 },
             ipv4_names_only: true,
             ip_range: None,
+            labels: Default::default(),
+            annotations: Default::default(),
             grows: false,
             internal: false,
         },

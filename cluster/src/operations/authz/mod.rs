@@ -6,6 +6,7 @@
 //! * `rules`: the policies of the state
 //! * `grant`: decisions about a caller with limited rights
 //! * `folders`: who may use the folders that users of hosts have offered
+//! * `vm_tokens`: the secrets with which the gateway calls for VMs that have Docker's socket
 //! * `refusal`: what the caller is told
 //! * `delegation`, `claim`: the second check, by the node that serves a request or by the leader
 
@@ -17,6 +18,7 @@ mod folders;
 mod grant;
 pub(crate) mod refusal;
 mod rules;
+mod vm_tokens;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,6 +27,7 @@ use std::{fmt, io};
 
 use blixard_api::audit::Activity;
 use blixard_api::check_name;
+use blixard_api::docker_socket::CALLER_PREFIX;
 use blixard_api::rights::{PROJECTS_MAX, Rights};
 use blixard_policy::{Action, Principal};
 use blixard_telemetry::comparison::{Part, leaves_out};
@@ -40,6 +43,7 @@ pub use self::folders::HostUser;
 pub(crate) use self::folders::lends_folders;
 pub use self::grant::{Grant, Target};
 use self::rules::RulesCache;
+use self::vm_tokens::VmTokens;
 use super::audit::notes::Notes;
 use super::audit::witness::{self, Witness};
 use super::{Api, Failure, audit};
@@ -74,10 +78,11 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Its name in logs and rate limits: `token:NAME`, `uid:NUMBER` for a user of this host, or `local` for
-    /// one at the loopback address, as in the audit log.
+    /// Its name in logs and rate limits: `token:NAME`, `vm:PROJECT/NAME`, `uid:NUMBER` for a user of this
+    /// host, or `local` for one at the loopback address, as in the audit log.
     pub(crate) fn label(&self, uid: Option<u32>) -> impl fmt::Display {
         fmt::from_fn(move |f| match (self, uid) {
+            (Self::Holder(token), _) if token.name.starts_with(CALLER_PREFIX) => f.write_str(&token.name),
             (Self::Holder(token), _) => write!(f, "token:{}", token.name),
             (Self::Accepted(mandate), _) => write!(f, "token:{}", mandate.name),
             (Self::Applicant, _) => f.write_str("applicant"),
@@ -94,6 +99,8 @@ pub struct Guard {
     pub rules: Arc<RulesCache>,
     /// Requests that wait for their lines in the audit log.
     pub notes: Notes,
+    /// The secrets for VMs of this host.
+    pub(crate) vm_tokens: VmTokens,
     /// Names of users of this host, and when they were looked up.
     names: Mutex<HashMap<u32, (u64, String)>>,
 }
@@ -228,7 +235,7 @@ async fn decide(api: &Api, sender: &Sender, asked: &mut Asked) -> Result<Grant, 
         Caller::Holder(token) => Some(Arc::clone(token)),
         _ => None,
     };
-    if let Some(token) = &token {
+    if let Some(token) = token.as_ref().filter(|token| !token.name.starts_with(CALLER_PREFIX)) {
         api.guard.notes.used(api, token);
     }
     // The handler checks the join token.

@@ -46,6 +46,10 @@ pub fn explain(principal: &Principal, action: Action, resource: &Resource, decis
         Decision::Failed { policy, reason } => {
             format!("{request} is refused, because the policy {policy} cannot be evaluated: {reason}")
         }
+        Decision::Unpermitted if principal.is_vm() => {
+            let has = principal.rights.iter().map(Rights::to_string).collect::<String>();
+            format!("Docker's socket does not permit {request}: through it, the VM is a {has}")
+        }
         Decision::Unpermitted => {
             let needed = match needed(action, resource) {
                 (role, Some(project)) => format!("{} in project {project:?}", shown(role)),
@@ -67,6 +71,14 @@ pub fn refusal(principal: &Principal, action: Action, resource: &Resource, decis
             .split_once('/')
             .map_or(policy.to_owned(), |(project, name)| format!("-p {project} {name}"));
         return failure.suggest(format!("ask an admin, who can read it: blixard policy show {words}"));
+    }
+    if principal.is_vm() {
+        let only_reads = principal.rights.iter().all(|rights| rights.role == Role::Viewer);
+        return if only_reads {
+            failure.suggest("to allow changes, mount the socket without :ro")
+        } else {
+            failure
+        };
     }
     let (role, project) = needed(action, resource);
     // Projects in which the role of the caller would be enough.

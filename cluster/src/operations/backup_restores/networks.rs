@@ -27,6 +27,8 @@ fn create(network: &NetworkRecord, v4: Subnet, v6: Subnet) -> Command {
         internal: !network.nat,
         ip_range: network.ip_range.filter(|_| is_former),
         grows: network.grows || !is_former,
+        labels: network.labels.clone(),
+        annotations: network.annotations.clone(),
     })
 }
 

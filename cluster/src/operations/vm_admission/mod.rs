@@ -4,10 +4,12 @@
 //! * `placement`: tolerations, devices and preemption
 //! * `ports`: the ports that hosts need themselves
 //! * `lifetime`: automatic removal and expiry
+//! * `docker_socket`: the rights that a VM gets through Docker's socket
 //! * `wanted`: the requests that have settings
 //! * `commands`: the commands for admitted requests
 
 mod commands;
+mod docker_socket;
 mod lifetime;
 mod placement;
 pub(super) mod ports;
@@ -85,6 +87,7 @@ pub(super) fn admit<B, T: Wanted<B>>(
         if attachments.shares.iter().any(|mount| had.is_none_or(|had| !had.shares.contains(mount))) {
             caller.need(Action::ShareMount)?;
         }
+        docker_socket::permit(caller, attachments, had)?;
         placement::confine(caller, state, spec, origin)?;
         placement::check_awake(&spec.placement, attachments)?;
         ports::permit(caller, state, &attachments.ports, had.map_or(&[][..], |had| &had.ports))?;

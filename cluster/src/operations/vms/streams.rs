@@ -1,5 +1,6 @@
 //! Exec and console: streams to and from a guest, which the agent of its host opens.
 
+use std::io;
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -7,9 +8,10 @@ use std::time::Duration;
 use blixard_agent_api::AgentError;
 use blixard_api::VmId;
 use blixard_api::endpoint::{self, Endpoint};
-use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
+use blixard_vmm_api::guest::frame::{self, ExecRequest, Frame};
 use futures::future::BoxFuture;
 use http::StatusCode;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 
@@ -120,6 +122,17 @@ pub(crate) async fn here(api: &Api, caller: &Grant, vm: VmId, kind: Kind) -> Res
     let record = api.consensus.replica().state().vm(vm).cloned();
     record.map_or(Ok(()), |record| caller.user().check_vm(&record))?;
     Ok(Session::new(caller, kind, api.descriptor(vm, kind).await?))
+}
+
+/// Reads a frame of a guest whose payload has at most `limit` bytes.
+pub(crate) async fn read_frame(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io::Result<Frame> {
+    let mut header = [0; frame::HEADER];
+    stream.read_exact(&mut header).await?;
+    let decoded = frame::decode_header(header).ok().filter(|(_, length)| *length <= limit);
+    let (kind, length) = decoded.ok_or(io::ErrorKind::InvalidData)?;
+    let mut payload = vec![0; length];
+    stream.read_exact(&mut payload).await?;
+    Frame::decode(kind, payload, |_| None).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
 impl Api {

@@ -130,6 +130,8 @@ mod tests {
             short_name: String::new(),
             ipv4_names_only: false,
             ip_range: None,
+            labels: Default::default(),
+            annotations: Default::default(),
             more_v4: Vec::new(),
             grows: false,
             allowed: Default::default(),

@@ -23,22 +23,33 @@ pub(super) const ALLOWED_MAX: usize = 64;
 impl State {
     pub(crate) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
         match command {
-            &NetworkCommand::Create { ref name, v4, v6, ipv4_names_only, internal, ip_range, grows } => self
-                .create_network(NetworkRecord {
-                    name: name.clone(),
-                    v4,
-                    v6,
-                    nat: !internal,
-                    mtu: MTU,
-                    next_host: FIRST_HOST,
-                    short_name: short_name(name, self.revision),
-                    allowed: BTreeSet::new(),
-                    ipv4_names_only,
-                    ip_range,
-                    more_v4: Vec::new(),
-                    grows,
-                    allowed_ports: Default::default(),
-                }),
+            &NetworkCommand::Create {
+                ref name,
+                v4,
+                v6,
+                ipv4_names_only,
+                internal,
+                ip_range,
+                grows,
+                ref labels,
+                ref annotations,
+            } => self.create_network(NetworkRecord {
+                name: name.clone(),
+                v4,
+                v6,
+                nat: !internal,
+                mtu: MTU,
+                next_host: FIRST_HOST,
+                short_name: short_name(name, self.revision),
+                allowed: BTreeSet::new(),
+                ipv4_names_only,
+                ip_range,
+                more_v4: Vec::new(),
+                grows,
+                labels: labels.clone(),
+                annotations: annotations.clone(),
+                allowed_ports: Default::default(),
+            }),
             NetworkCommand::AddSubnet { name, subnet, if_full } => self.add_subnet(name, *subnet, *if_full),
             NetworkCommand::Update { name, ipv4_names_only, internal } => {
                 self.update_network(name, *ipv4_names_only, *internal)

@@ -19,6 +19,8 @@ fn command(name: &str, v4: &str, v6: &str) -> Command {
         v6: subnet(v6),
         ipv4_names_only: false,
         ip_range: None,
+        labels: Default::default(),
+        annotations: Default::default(),
         grows: false,
         internal: false,
     })

@@ -81,6 +81,12 @@ pub struct NetworkRecord {
     /// The cluster has chosen its subnet, and adds another one when it is full.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,
+    /// Its labels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Its annotations.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 impl Record for NetworkRecord {
@@ -147,6 +153,12 @@ pub enum NetworkCommand {
         /// See [`NetworkRecord::grows`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         grows: bool,
+        /// See [`NetworkRecord::labels`].
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        labels: BTreeMap<String, String>,
+        /// See [`NetworkRecord::annotations`].
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        annotations: BTreeMap<String, String>,
     },
     /// Gives a network a further IPv4 subnet. Repeating it returns the network.
     AddSubnet {

@@ -107,6 +107,8 @@ impl State {
             allowed: BTreeSet::new(),
             ipv4_names_only: host.plan.ipv4_names_only,
             ip_range: None,
+            labels: Default::default(),
+            annotations: Default::default(),
             more_v4: Vec::new(),
             grows: false,
             allowed_ports: Default::default(),

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{SHAPES, SHARED_LEVEL, Unfinished, check, fits, is_finished};
 use crate::backup::BackupCommand;
 use crate::testing::{Cluster, create, create_with_volume, id, mobile, network, service, tell};
-use crate::{Command, Expected, NodeId, Resource, VmChange};
+use crate::{Command, Expected, NetworkCommand, NodeId, Resource, VmChange};
 
 fn change(change: VmChange) -> Command {
     Command::Vm { id: id(1), epoch: 1, change }
@@ -33,7 +33,16 @@ fn new_commands_wait_for_the_end_of_the_upgrade() {
     let (shared, finished) = (Cluster::at_level(16, SHARED_LEVEL).state, Cluster::new(16).state);
     assert_eq!((is_finished(&shared), is_finished(&finished)), (false, true));
     let inner = Box::new(change(VmChange::ShareName));
+    let (mut with_socket, mut with_labels) = (create(1, "a"), network("p"));
+    if let (Command::CreateVm { attachments, .. }, Command::Network(NetworkCommand::Create { labels, .. })) =
+        (&mut with_socket, &mut with_labels)
+    {
+        attachments.docker_sockets.push(Default::default());
+        labels.insert("a".into(), "b".into());
+    }
     let commands = [
+        with_socket,
+        with_labels,
         change(VmChange::ShareName),
         change(VmChange::Preempt { grace_ms: 1 }),
         BackupCommand::KeyFetched { name: "key".into() }.into(),

@@ -23,6 +23,7 @@ pub(crate) fn planned(attachments: &Attachments) -> Stack {
         anonymous,
         anonymous_options,
         secrets,
+        docker_sockets: attachments.docker_sockets.clone(),
         shm_bytes,
         read_only_root,
     }
@@ -57,9 +58,10 @@ pub(crate) fn mounts(disks: Vec<Mount>, parts: &[VolumePart]) -> Vec<Mount> {
     parts.iter().filter_map(mount).collect()
 }
 
-/// Takes over the mounts that need nothing but the VM's own disk and memory.
+/// Takes over the mounts that need no volume and no share.
 pub(crate) fn adopt(attachments: &mut Attachments, stack: &Stack) {
     attachments.tmpfs.clone_from(&stack.tmpfs);
+    attachments.docker_sockets.clone_from(&stack.docker_sockets);
     attachments.copies.clone_from(&stack.copies);
     attachments.anonymous.clone_from(&stack.anonymous);
     attachments.anonymous_options.clone_from(&stack.anonymous_options);

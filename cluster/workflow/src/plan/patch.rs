@@ -53,6 +53,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.anonymous",
     "attachments.anonymous_options",
     "attachments.tmpfs",
+    "attachments.docker_sockets",
     "attachments.shm_bytes",
     "attachments.read_only_root",
     "attachments.hostname",

@@ -72,6 +72,7 @@ impl Runner<'_> {
             internal: network.is_some_and(|network| network.internal),
             ip_range: network.and_then(|network| network.ip_range.clone()),
             ipv6_names: network.and_then(|network| network.ipv6_names),
+            ..CreateNetwork::default()
         };
         let Err(error) = self.client.call(endpoint::CreateNetwork.at([self.project]).json(&request)).await
         else {

@@ -10,6 +10,7 @@ mod commit;
 mod compose_data;
 mod control_plane;
 mod disks;
+mod docker_socket;
 mod echo;
 mod emulator;
 mod files;
@@ -67,6 +68,7 @@ const ALL: &[&[Scenario]] = &[
     compose_data::ALL,
     control_plane::ALL,
     disks::ALL,
+    docker_socket::ALL,
     files::ALL,
     folders::ALL,
     kernels::ALL,

@@ -113,6 +113,11 @@ impl Scenario {
         Self { image_script: Some("postgres.sh"), ..self.long().only_in_lab() }
     }
 
+    /// It needs the image of this script in `tests/`.
+    pub const fn with_image(self, script: &'static str) -> Self {
+        Self { image_script: Some(script), ..self.long().only_in_lab() }
+    }
+
     /// It is left out of `make test`.
     pub const fn long(self) -> Self {
         Self { is_long: true, ..self }

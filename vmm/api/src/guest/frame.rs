@@ -13,6 +13,8 @@ use super::{WorkloadExit, upgrade};
 pub const PAYLOAD_MAX: usize = 256 << 10;
 /// Length of the header in bytes.
 pub const HEADER: usize = 8;
+/// The position of a client that joins a workload: it gets the output from now on, beside other clients.
+pub const FROM_NOW: u64 = u64::MAX;
 
 /// First frame of a stream: what to run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,13 +37,13 @@ pub enum Frame {
     Start(ExecRequest),
     /// Host → guest: bytes for standard input; an empty payload means its end.
     Stdin(Vec<u8>),
-    /// Host → guest: the terminal has a new size (columns, rows).
+    /// Host → guest: the terminal has a new size (columns, rows). As the first frame: that of the workload.
     Resize(u16, u16),
     /// Host → guest: send this signal to the command. As the first frame: to the workload.
     Signal(u8),
     /// Host → guest, first: follow the workload instead of running a command.
     Attach {
-        /// How many bytes of both outputs together the host already has.
+        /// How many bytes of both outputs together the host already has, or [`FROM_NOW`].
         from: u64,
         /// Standard input follows in frames.
         stdin: bool,
@@ -60,6 +62,10 @@ pub enum Frame {
     /// Both directions: a message in JSON about processes that outlive their connection (see
     /// [`super::processes`]).
     Process(Vec<u8>),
+    /// Host → guest, first: wait for a client of a [`DockerSocket`](super::stack::DockerSocket). Guest → host:
+    /// it has come. [`Self::Stdout`] then has what it sends, and [`Self::Stdin`] what it gets. An empty
+    /// payload ends that direction.
+    Accept,
     /// Guest → host: bytes from standard output (or the terminal).
     Stdout(Vec<u8>),
     /// Guest → host: bytes from standard error.
@@ -161,6 +167,7 @@ impl Frame {
             Self::Flush => (8, vec![]),
             Self::Secret(secret) => (9, secret.to_bytes()?),
             Self::Process(json) => (10, json.clone()),
+            Self::Accept => (11, vec![]),
             Self::Stdout(bytes) => (16, bytes.clone()),
             Self::Stderr(bytes) => (17, bytes.clone()),
             Self::Exit(exit) => (18, exit.to_bytes().into()),
@@ -201,6 +208,7 @@ impl Frame {
             (8, []) => Ok(Self::Flush),
             (9, bytes) => Secret::from_bytes(bytes).map(Self::Secret).ok_or_else(wrong),
             (10, _) => Ok(Self::Process(payload)),
+            (11, []) => Ok(Self::Accept),
             (16, _) => Ok(Self::Stdout(payload)),
             (17, _) => Ok(Self::Stderr(payload)),
             (18, bytes) => WorkloadExit::from_bytes(bytes).map(Self::Exit).ok_or_else(wrong),
@@ -236,6 +244,7 @@ mod tests {
             Frame::ResolvConf("nameserver 192.0.2.1\n".into()),
             Frame::Begin(vec![]),
             Frame::Flush,
+            Frame::Accept,
             Frame::Process(b"\"list\"".to_vec()),
             Frame::Begin(vec!["/etc/app".into(), "/srv".into()]),
             Frame::Stdout(vec![1, 2]),

@@ -33,6 +33,9 @@ pub struct Stack {
     /// Secrets with their own path, owner or mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretFile>,
+    /// Sockets at which init waits for clients of Docker's API.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub docker_sockets: Vec<DockerSocket>,
     /// Size of `/dev/shm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shm_bytes: Option<u64>,
@@ -160,6 +163,18 @@ pub struct AnonymousOptions {
     pub read_only: bool,
     /// It does not get what the image has at its path.
     pub no_copy: bool,
+}
+
+/// A socket in the guest at which Docker's API answers, for the VM's project.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DockerSocket {
+    /// Absolute path in the guest.
+    pub path: String,
+    /// Its clients can change nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// Where the file of a secret is, and who can read it.

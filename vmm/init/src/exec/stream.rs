@@ -22,7 +22,7 @@ use super::wire::{CHUNK, DRAIN_LIMIT, Wire, WireError};
 use super::{Executor, kept};
 use crate::children::Children;
 use crate::link::is_transient;
-use crate::{console, mounts, names, sys};
+use crate::{console, docker_socket, mounts, names, sys};
 
 /// How long the host may take to send its request.
 const START_LIMIT: Duration = Duration::from_secs(10);
@@ -40,13 +40,17 @@ const STDERR: usize = 1;
 /// Serves one connection from its first frame to its end.
 pub fn run(executor: &Arc<Executor>, mut wire: Wire) {
     // An error of the connection cannot be reported: there is no other way to the client.
-    if serve(executor, &mut wire).is_ok() {
+    let Ok(first) = first_frame(&mut wire) else { return };
+    if matches!(first, Ok(First::Accept)) {
+        // It waits without a thread, so it neither counts as a command nor delays the end of the guest.
+        docker_socket::offer(wire);
+    } else if serve(executor, &mut wire, first).is_ok() {
         wire.finish(CLOSE_LIMIT);
     }
 }
 
-fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
-    let first = first_frame(wire)?.and_then(|first| admit(executor, first));
+fn serve(executor: &Arc<Executor>, wire: &mut Wire, first: Result<First, Refusal>) -> Result<(), WireError> {
+    let first = first.and_then(|first| admit(executor, first));
     let (children, mut workload) = (&executor.children, executor.workload.clone());
     workload.env.extend(executor.secrets.variables());
     let last = match first {
@@ -79,6 +83,11 @@ fn serve(executor: &Arc<Executor>, wire: &mut Wire) -> Result<(), WireError> {
         }
         Ok(First::Signal(number)) if executor.signal(number) => Frame::Exit(WorkloadExit::Code(0)),
         Ok(First::Signal(_)) => Frame::Refused("the workload does not run".into()),
+        Ok(First::Resize(columns, rows)) => {
+            executor.streams.get().inspect(|streams| streams.resize(columns, rows));
+            Frame::Exit(WorkloadExit::Code(0))
+        }
+        Ok(First::Accept) => return Ok(()),
         Ok(First::Flush) => {
             nix::unistd::sync();
             for top in executor.volumes.get().into_iter().flatten() {
@@ -113,7 +122,7 @@ fn admit(executor: &Executor, first: First) -> Result<First, Refusal> {
     let limit = match &first {
         // The workload may wait for these files too.
         First::Run(request) if !is_copy(&request.command) => ADMISSION_LIMITS.0,
-        First::Signal(_) | First::Process(_) => ADMISSION_LIMITS.0,
+        First::Signal(_) | First::Resize(..) | First::Process(_) => ADMISSION_LIMITS.0,
         First::Follow { .. } => ADMISSION_LIMITS.1,
         _ => return Ok(first),
     };
@@ -136,10 +145,14 @@ enum First {
     Begin(Vec<String>),
     /// Take these values of all secrets.
     Secrets(Vec<Secret>),
+    /// Wait for a client of Docker's socket.
+    Accept,
     /// Write everything to the disks.
     Flush,
     /// Send this signal to the workload.
     Signal(u8),
+    /// Give the terminal of the workload this size.
+    Resize(u16, u16),
     /// Follow the workload, of whose output the host has `from` bytes.
     Follow { from: u64, stdin: bool },
 }
@@ -165,7 +178,9 @@ fn first_frame(wire: &mut Wire) -> Result<Result<First, Refusal>, WireError> {
             Ok(Some(Frame::ResolvConf(text))) => return Ok(Ok(First::ResolvConf(text))),
             Ok(Some(Frame::Begin(read_only))) => return Ok(Ok(First::Begin(read_only))),
             Ok(Some(Frame::Signal(number))) => return Ok(Ok(First::Signal(number))),
+            Ok(Some(Frame::Resize(columns, rows))) => return Ok(Ok(First::Resize(columns, rows))),
             Ok(Some(Frame::Process(json))) => return Ok(Ok(First::Process(json))),
+            Ok(Some(Frame::Accept)) => return Ok(Ok(First::Accept)),
             Ok(Some(Frame::Flush)) => return Ok(Ok(First::Flush)),
             Ok(Some(Frame::Attach { from, stdin })) => return Ok(Ok(First::Follow { from, stdin })),
             Ok(Some(_)) => return Ok(Err(Refusal::unknown("the first frame must be the request"))),

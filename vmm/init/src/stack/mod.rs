@@ -74,6 +74,9 @@ impl Stack {
         for tmpfs in &config.stack.tmpfs {
             stack.add_tmpfs(tmpfs).map_err(at(&tmpfs.path))?;
         }
+        if let Some(socket) = config.stack.docker_sockets.first() {
+            stack.add_docker_sockets(config).map_err(at(&socket.path))?;
+        }
         config.stack.shm_bytes.map_or(Ok(()), resize_shm).map_err(at("/dev/shm"))?;
         stack.configured = stack.layers.iter().map(|layer| layer.path.clone()).collect();
         if !awaits_files {

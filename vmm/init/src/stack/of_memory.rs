@@ -1,11 +1,13 @@
-//! The layers that lie in memory: tmpfs and secrets.
+//! The layers that lie in memory: tmpfs, secrets and Docker's socket.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use blixard_copy::tree;
+use blixard_vmm_api::guest::GuestConfig;
 use blixard_vmm_api::guest::secret::FOLDER;
 use blixard_vmm_api::guest::stack::{SecretFile, Tmpfs};
 use nix::mount::MsFlags;
@@ -14,6 +16,7 @@ use super::Stack;
 use super::layer::Layer;
 use crate::open_folder::path_of;
 use crate::secrets::Folders;
+use crate::{docker_socket, users};
 
 const SAFE: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 
@@ -43,6 +46,23 @@ impl Stack {
         let (flags, data) = options(tmpfs, std::fs::metadata(&tmpfs.path).ok().map(|it| it.mode()));
         let top = self.hidden.mount("tmpfs", "tmpfs", flags, &data)?;
         self.add(Layer::new(&tmpfs.path, &top, "", tmpfs.read_only));
+        Ok(())
+    }
+
+    /// The socket belongs to the workload's user. On a host of Docker, `--group-add` opens it to a process
+    /// that changes its user, so it gets the first of these groups.
+    pub(super) fn add_docker_sockets(&mut self, config: &GuestConfig) -> io::Result<()> {
+        const NAME: &str = "docker.sock";
+        let top = self.hidden.mount("docker", "tmpfs", SAFE, "mode=0700")?;
+        docker_socket::serve(UnixListener::bind(path_of(&top).join(NAME))?)?;
+        let workload = config.workload.clone().unwrap_or_default();
+        let look_up = |user: &str| users::look_up(Path::new("/"), user).ok();
+        let owner = look_up(&workload.user);
+        let added = workload.process.group_add.first().and_then(|group| look_up(&format!(":{group}")));
+        let access = [owner.as_ref().map(|it| it.uid), added.or(owner).map(|it| it.gid), Some(0o660)];
+        for socket in &config.stack.docker_sockets {
+            self.add(Layer { access, ..Layer::new(&socket.path, &top, NAME, false) });
+        }
         Ok(())
     }
 

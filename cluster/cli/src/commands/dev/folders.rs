@@ -32,6 +32,7 @@ pub struct Folders {
     pub node_user: Account,
     pub netd_user: Account,
     pub names_user: Account,
+    pub docker_user: Account,
     _lock: File,
 }
 
@@ -61,7 +62,8 @@ impl Folders {
             account("blixard-net", if node_user.uid == FREE_UID { FREE_UID + 1 } else { FREE_UID });
         let next = node_user.uid.max(netd_user.uid).saturating_add(1).max(FREE_UID);
         let names_user = account("blixard-names", next);
-        let folders = Self { run, state, node_user, netd_user, names_user, _lock: lock };
+        let docker_user = account("blixard-docker", names_user.uid.saturating_add(1).max(next));
+        let folders = Self { run, state, node_user, netd_user, names_user, docker_user, _lock: lock };
         folder(&folders.agent_state(), None, 0o700)?;
         folder(&folders.node_state(), Some(node_user), 0o700)?;
         // Group root, so that the agent can connect even without CAP_DAC_OVERRIDE.
@@ -69,6 +71,8 @@ impl Folders {
         folder(&folders.run.join("node"), Some(Account { gid: caller_group(), ..node_user }), 0o2755)?;
         folder(&folders.names_state(), Some(names_user), 0o700)?;
         folder(&folders.names(), Some(Account { gid: names_user.gid, ..node_user }), 0o2750)?;
+        folder(&folders.run.join("node/vms"), Some(Account { gid: docker_user.gid, ..node_user }), 0o2750)?;
+        folder(&folders.run.join("vms"), Some(Account { gid: node_user.gid, ..docker_user }), 0o2750)?;
         folders.link()?;
         Ok(folders)
     }
@@ -107,6 +111,10 @@ impl Folders {
 
     pub fn netd_socket(&self) -> PathBuf {
         self.run.join("netd/netd.sock")
+    }
+
+    pub fn gateway_socket(&self) -> PathBuf {
+        self.run.join(blixard_api::docker_socket::GATEWAY_SOCKET)
     }
 
     pub fn agent_socket(&self) -> PathBuf {

@@ -293,6 +293,12 @@ impl Daemons {
             self.output.error(&error);
         }
 
+        let own = std::env::current_exe().map_err(|e| CliError::local("cannot find this program", e))?;
+        let (own, socket) = (shared::shared(own, &bin)?, folders.gateway_socket());
+        let identity = Identity::Nothing(folders.docker_user);
+        self.run("docker", &setpriv, identity, &own, vec!["serve-vms".into(), socket.clone()], &socket)
+            .await?;
+
         let name = options.name.clone().unwrap_or_else(node_name);
         let arguments: Vec<PathBuf> = vec![
             "--state".into(),

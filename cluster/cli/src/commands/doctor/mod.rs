@@ -155,7 +155,7 @@ async fn node(context: &Context) -> Vec<Finding> {
     // A node elsewhere knows nothing about this host.
     let asked = match host {
         Host::Unix(_) | Host::InProcess(_) => context.client.call(endpoint::CheckHost.at([])).await,
-        Host::Http(_) | Host::Https(..) => {
+        Host::Http(_) | Host::Https(..) | Host::ForVm(_) => {
             context.client.call(endpoint::GetVersion.at([])).await.map(|_| Vec::new())
         }
     };

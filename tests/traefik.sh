@@ -1,0 +1,24 @@
+#!/bin/sh
+# Creates target/guest-images/traefik.tar, unless it exists: busybox with Traefik from conda-forge. The folder
+# `pebble` beside it has Debian's test server for ACME, and its certificate, which is also in the image.
+set -eu
+cd "$(dirname "$0")/.."
+folder=$PWD/target/guest-images
+exec 9<tests/traefik.sh
+flock 9
+[ ! -e "$folder/traefik.tar" ] || exit 0
+sh tests/prerequisites.sh pebble
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+micromamba create -q -y -p "$work/tools" -c conda-forge traefik
+mkdir -p "$work/root" "$folder/pebble"
+cp "$(command -v pebble)" "$folder/pebble/"
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 -subj /CN=pebble \
+    -addext subjectAltName=IP:10.77.0.1 -keyout "$folder/pebble/key.pem" -out "$folder/pebble/cert.pem" 2>/dev/null
+tar -C "$work/root" -xf "$folder/busybox.tar"
+cp "$work/tools/bin/traefik" "$work/root/bin/"
+ldd "$work/root/bin/traefik" | grep -oE '\s/\S+' | xargs -n 1 | tar -h --hard-dereference -cT - 2>/dev/null |
+    tar -C "$work/root" -x --keep-directory-symlink
+cp "$folder/pebble/cert.pem" "$work/root/pebble.pem"
+tar -C "$work/root" --numeric-owner -cf "$folder/traefik.tar.new" .
+mv "$folder/traefik.tar.new" "$folder/traefik.tar"
