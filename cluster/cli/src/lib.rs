@@ -85,9 +85,11 @@ async fn in_clusters(cli: Cli, matches: &ArgMatches, output: Output) -> Result<u
     }
     let choice = match cli.command {
         // These ask no cluster, so a wrong context must not stop them.
-        Command::Context(_) | Command::Dev(_) | Command::Completion { .. } | Command::ManPages { .. } => {
-            Wishes::default().choose(|| Ok(Contexts::default()))
-        }
+        Command::Context(_)
+        | Command::Dev(_)
+        | Command::ServeVms { .. }
+        | Command::Completion { .. }
+        | Command::ManPages { .. } => Wishes::default().choose(|| Ok(Contexts::default())),
         _ => wishes.choose(Contexts::read),
     }?;
     dispatch(cli.command, &choice, &wishes, output).await.map_err(|error| choice.explain(error))
@@ -159,8 +161,10 @@ async fn dispatch(
         Command::AddressPool(command) => address_pool::address_pool(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,
         Command::Service(command) => commands::service::service(&context, command).await,
+        Command::Engine(command) => commands::docker::docker(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,
         Command::Sandbox(command) => commands::sandbox::sandbox(&context, command).await,
+        Command::ServeVms { socket } => commands::serve_vms::serve_vms(socket.as_deref()).await,
         Command::Secret(command) => secret::secret(&context, command).await,
         Command::Port(options) => port::port(&context, &options).await,
         Command::Snapshot(options) => snapshot::snapshot(&context, options).await,

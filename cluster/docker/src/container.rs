@@ -1,5 +1,6 @@
 //! A VM as a container: how clients name it, and what they see of its state.
 
+use blixard_api::attachments::Mount;
 use blixard_api::endpoint;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{Desired, Phase, Stdio, VmView};
@@ -11,8 +12,8 @@ use serde_json::{Value, json};
 use crate::error::{Error, Result};
 use crate::filters::Labels;
 use crate::gateway::Gateway;
-use crate::ids;
-use crate::record::{self, Record, Run};
+use crate::record::{Record, Run};
+use crate::{compose, ids};
 
 /// The exit code of a container whose workload has reported none.
 const NO_EXIT_CODE: u8 = 255;
@@ -106,8 +107,7 @@ impl Container {
         match vm.phase {
             _ if vm.desired == Desired::Gone => State::Removing,
             _ if vm.rescue || vm.is_unstarted() => {
-                let was_never_run =
-                    self.record.last_run.is_none() && (vm.start <= 1 || self.record.id.is_some());
+                let was_never_run = self.record.last_run.is_none() && (vm.start <= 1 || self.record.is_own);
                 if was_never_run { State::Created } else { State::Exited }
             }
             _ if vm.restarting => State::Restarting,
@@ -135,7 +135,7 @@ impl Container {
 
     /// Its labels, with those of Docker Compose if it belongs to an application.
     pub fn labels(&self) -> Labels {
-        self.vm.spec.labels.clone()
+        compose::labels(&self.vm)
     }
 
     /// Applies a merge patch of `name`, `spec` and `attachments`.
@@ -144,17 +144,41 @@ impl Container {
         Ok(gateway.client().update_vm(gateway.project(), &self.key, patch, options).await?.into())
     }
 
-    /// Prepares a stopped VM for a boot without its workload. Clients must still see its last run
-    /// afterwards, and the end of that boot must not remove it. A start takes this back.
+    /// Its volumes, also those that it gets at its first boot.
+    pub fn mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.vm.attachments.mounts.iter().chain(&self.record.waiting_mounts)
+    }
+
+    /// Gives it the volumes that wait for its first boot.
+    pub async fn with_volumes(self, gateway: &Gateway) -> Result<Self> {
+        if self.record.waiting_mounts.is_empty() {
+            return Ok(self);
+        }
+        let mut patch = Record { waiting_mounts: Vec::new(), ..self.record.clone() }.patch();
+        // The constraint has only brought the VM to the node of its volumes.
+        let spec = json!({ "placement": { "constraints": null } });
+        join(&mut patch, json!({ "spec": spec, "attachments": { "mounts": self.record.waiting_mounts } }));
+        self.patch(gateway, &patch).await
+    }
+
+    /// Prepares a stopped VM for a boot without its workload. Clients must still see its last run afterwards.
     pub async fn prepare_for_files(&self, gateway: &Gateway) -> Result<Self> {
-        if self.vm.rescue || (self.vm.is_unstarted() && self.vm.spec.auto_remove.is_none()) {
-            return Ok(self.clone());
+        let now = self.clone().with_volumes(gateway).await?;
+        if now.vm.rescue || now.vm.is_unstarted() {
+            return Ok(now);
         }
-        let mut record = Record { id: Some(self.vm.id), last_run: self.run(), ..self.record.clone() };
-        if self.vm.spec.auto_remove.is_some() {
-            record.host.insert("AutoRemove".into(), true.into());
+        let record = Record { id: Some(now.vm.id), last_run: now.run(), ..now.record.clone() };
+        now.patch(gateway, &record.patch()).await
+    }
+}
+
+/// Joins two merge patches. A merge would drop the members of the second one that are `null`.
+pub fn join(patch: &mut Value, more: Value) {
+    match (patch, more) {
+        (Value::Object(members), Value::Object(more)) => {
+            more.into_iter()
+                .for_each(|(name, value)| join(members.entry(name).or_insert(Value::Null), value));
         }
-        let spec = json!({ "auto_remove": null, "annotations": { record::KEY: record.text() } });
-        self.patch(gateway, &json!({ "spec": spec })).await
+        (patch, more) => *patch = more,
     }
 }

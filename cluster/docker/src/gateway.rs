@@ -4,9 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use blixard_api::client::Client;
-use blixard_api::{ProjectName, ProjectStr};
+use blixard_api::{ProjectName, ProjectStr, VmId};
 use blixard_cli_base::output::{Format, Output};
 use blixard_cli_base::remote::context::Context;
+use blixard_cli_base::remote::shares::agent_socket;
+use tokio::sync::broadcast;
+
+use crate::forwards::Forwards;
+use crate::memory::Memory;
+use crate::readers::Readers;
 
 /// The state of handlers.
 pub type Shared = axum::extract::State<Arc<Gateway>>;
@@ -44,13 +50,26 @@ pub struct Gateway {
     pub context: Context,
     pub caller: Caller,
     pub shared_volumes: bool,
+    pub memory: Memory,
+    pub readers: Readers,
+    pub forwards: Forwards,
+    /// Tells of each VM that this gateway has started.
+    pub starts: broadcast::Sender<VmId>,
 }
 
 impl Gateway {
     pub fn new(settings: Settings) -> Self {
         let Settings { client, project, caller, shared_volumes } = settings;
         let output = Output { format: Format::Notes, quiet: true };
-        Self { context: Context { client, project, output }, caller, shared_volumes }
+        Self {
+            context: Context { client, project, output },
+            caller,
+            shared_volumes,
+            memory: Memory::default(),
+            readers: Readers::default(),
+            forwards: Forwards::default(),
+            starts: broadcast::Sender::new(64),
+        }
     }
 
     pub fn client(&self) -> &Client {
@@ -59,6 +78,11 @@ impl Gateway {
 
     pub fn project(&self) -> &ProjectStr {
         &self.context.project
+    }
+
+    /// Whether clients look for published ports on a computer that is no node.
+    pub fn forwards_ports(&self) -> bool {
+        !self.is_for_guest() && agent_socket(&self.context).is_none()
     }
 
     /// Whether files, variables and credentials of this computer are closed to the caller.

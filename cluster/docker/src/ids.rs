@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 /// The id for anything that this text identifies.
 pub fn digest(text: &str) -> String {
-    base16ct::lower::encode_string(&Sha256::digest(text))
+    blixard_util::hex::of(&Sha256::digest(text))
 }
 
 /// The id of a container. It begins with a digest, because the ids of VMs share their beginnings. It ends

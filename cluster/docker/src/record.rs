@@ -1,12 +1,15 @@
 //! The annotation with what Docker's clients have said about a container, and its VM cannot hold.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use blixard_api::VmId;
-use blixard_api::attachments::Port;
+use blixard_api::attachments::{Mount, Port};
 use blixard_api::vm::VmView;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-/// The key of the annotation.
+/// The key of the annotation. Networks and volumes that the gateway creates are marked with it too.
 pub const KEY: &str = "blixard.docker";
 
 /// A VM that the gateway has not created has the default record.
@@ -15,6 +18,8 @@ pub const KEY: &str = "blixard.docker";
 pub struct Record {
     /// The VM. A fork inherits the annotation, which says nothing true about it.
     pub id: Option<VmId>,
+    /// The gateway has created the VM. It prunes no others, and takes no ports from them.
+    pub is_own: bool,
     pub attach_stdin: bool,
     pub attach_stdout: bool,
     pub attach_stderr: bool,
@@ -29,6 +34,15 @@ pub struct Record {
     /// The ports that a start publishes. Even a stopped VM owns its ports, which a container does not.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
+    /// The same for its fixed addresses, by the names of their networks.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<String, IpAddr>,
+    /// The volumes that it gets at its first boot, because a running VM had one of them at its creation.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub waiting_mounts: Vec<Mount>,
+    /// The volumes that were created for it without a name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub anonymous: Vec<String>,
     /// The last run of the workload before the VM was booted without it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<Run>,
@@ -55,8 +69,8 @@ impl Record {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Whether the request had `AutoRemove`. The VM lacks it while it is booted for files.
-    pub fn auto_removes(&self) -> bool {
-        self.host.get("AutoRemove") == Some(&Value::Bool(true))
+    /// The merge patch that stores it.
+    pub fn patch(&self) -> Value {
+        json!({ "spec": { "annotations": { KEY: self.text() } } })
     }
 }

@@ -7,6 +7,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use blixard_api::client::ClientError;
+use blixard_api::endpoint;
 use blixard_cli_base::output::printable;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -15,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::gateway::{Caller, Gateway, Settings};
 use crate::version::Version;
@@ -43,7 +46,13 @@ pub struct Server {
 /// Paths have no version here.
 fn routes() -> Router<Arc<Gateway>> {
     Router::new()
-        // One line for each module.
+        .merge(crate::archive::routes())
+        .merge(crate::containers::routes())
+        .merge(crate::images::routes())
+        .merge(crate::networks::routes())
+        .merge(crate::system::routes())
+        .merge(crate::volumes::routes())
+        .merge(crate::streams::routes())
         .fallback(unknown)
 }
 
@@ -59,6 +68,23 @@ impl Server {
     pub fn new(settings: Settings) -> Self {
         let gateway = Arc::new(Gateway::new(settings));
         Self { routes: routes().with_state(Arc::clone(&gateway)), gateway }
+    }
+
+    /// Checks that the node answers, and forwards the ports of the containers that run already.
+    ///
+    /// # Errors
+    /// The caller cannot list the VMs of the project.
+    pub async fn resume(&self) -> Result<(), ClientError> {
+        let gateway = &self.gateway;
+        let all = gateway.client().call(endpoint::ListVms.at([gateway.project()])).await?.items;
+        let is_forwarded =
+            |it: &Container| it.record.is_own && it.state().is_running() && gateway.forwards_ports();
+        for container in all.into_iter().map(Container::from).filter(is_forwarded) {
+            if let Err(error) = gateway.forwards.open(&gateway.context, &container.vm).await {
+                gateway.context.output.note(&format!("{}: {}", container.vm.name, error.message));
+            }
+        }
+        Ok(())
     }
 
     /// Answers the requests of one connection. A stream that has taken it over may go on afterwards.

@@ -21,6 +21,7 @@ use crate::commands::copy::CopyVmOptions;
 use crate::commands::cp::CopyOptions;
 use crate::commands::defaults::DefaultsCommand;
 use crate::commands::dev::DevOptions;
+use crate::commands::docker::EngineCommand;
 use crate::commands::doctor::DoctorOptions;
 use crate::commands::events::EventsOptions;
 use crate::commands::exec::ExecOptions;
@@ -119,7 +120,7 @@ pub enum Command {
     ///
     /// The VM needs no network and no published port. Its server may listen on loopback.
     PortForward(PortForwardOptions),
-    /// Use the serial console of a VM (detach: ctrl-p ctrl-q)
+    /// Use the terminal of a VM's workload, or else its serial console (detach: ctrl-p ctrl-q)
     #[command(visible_alias = "attach")]
     Console(VmArg),
     /// Stop VMs gracefully
@@ -220,6 +221,9 @@ pub enum Command {
     /// Manage the ranges of the LAN from which these addresses come
     #[command(subcommand)]
     AddressPool(AddressPoolCommand),
+    /// Let the clients of Docker run their containers as VMs
+    #[command(name = "docker", subcommand)]
+    Engine(EngineCommand),
     /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
     #[command(subcommand)]
     Job(JobCommand),
@@ -277,6 +281,12 @@ pub enum Command {
     Completion {
         /// bash, zsh, fish, elvish or powershell
         shell: clap_complete::Shell,
+    },
+    /// Serve Docker's API to the VMs of this host that have its socket
+    #[command(hide = true)]
+    ServeVms {
+        /// Where to listen for the node [default: the socket that is standard input]
+        socket: Option<PathBuf>,
     },
     /// Write the manual pages of all commands into a folder, for packages
     #[command(hide = true)]

@@ -12,6 +12,7 @@ use crate::units::now_ms;
 pub const REQUESTS_AT_ONCE: usize = 16;
 
 /// What every command needs.
+#[derive(Clone)]
 pub struct Context {
     /// The node that gets the requests.
     pub client: Client,

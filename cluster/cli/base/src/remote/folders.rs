@@ -10,12 +10,11 @@ use blixard_copy::program::Request;
 use blixard_manifest::local::folder::Folder;
 use blixard_vmm_api::guest::frame::{Frame, RefusalCode};
 use blixard_workflow::wait::{DONE_TIME, VmRef};
-use tokio::sync::mpsc;
 
 use super::context::Context;
 use super::delivery;
 use super::exec::{self, open};
-use super::pump::{PumpError, converse};
+use super::pump::{self, PumpError};
 use super::rescue::while_running;
 use super::transfer::{self, Count};
 use crate::error::{CliError, code};
@@ -143,10 +142,7 @@ async fn unless_done(vm: VmRef<'_>, view: &VmView, error: CliError) -> Result<()
 
 /// Lets the workload start.
 async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<(), CliError> {
-    let (_events, events) = mpsc::channel(1);
-    let nothing = async |_, _: &[u8]| Ok(());
-    let first = Frame::Begin(read_only);
-    match converse(stream, &first, None::<tokio::io::Empty>, events, nothing).await {
+    match pump::request(stream, Frame::Begin(read_only), &mut Vec::new()).await {
         // The caller learns from the ended VM why its program has not started.
         Ok(exit) if exit.shell_code() != 0 => {
             Ok(vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map(drop)?)

@@ -7,6 +7,17 @@ use super::context::Context;
 use super::exec;
 use crate::error::{CliError, code};
 
+/// Lists the other processes. Few images have `ps`.
+pub const PROCESSES: &str = r#"row() { printf '%-8s%-8s%-8s%s\n' "$@"; }
+row UID PID PPID CMD
+cd /proc
+for pid in [0-9]*; do
+    [ "$pid" != $$ ] && line=$(tr '\000-\037' ' ' <"$pid/cmdline") && [ -n "$line" ] || continue
+    while read -r key value rest; do
+        case $key in PPid:) parent=$value ;; Uid:) row "$value" "$pid" "$parent" "${line% }"; break ;; esac
+    done <"$pid/status" || :
+done 2>/dev/null"#;
+
 /// Opens the stream for one operation, as `user` or else as the user of the workload.
 pub async fn open(context: &Context, vm: &str, user: Option<&str>) -> Result<Guest, CliError> {
     Ok(Guest::new(exec::open(context, context.vm(vm)).await?, user.unwrap_or_default()))

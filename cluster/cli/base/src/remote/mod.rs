@@ -2,6 +2,7 @@
 
 pub mod builds;
 pub mod choice;
+pub mod commit;
 pub mod console;
 pub mod context;
 pub mod copies;
@@ -10,11 +11,13 @@ pub mod download;
 pub mod exec;
 pub mod folders;
 pub mod forks;
+pub mod forward;
 pub mod guest;
 pub mod images;
 pub mod inactive;
 pub mod job_runs;
 pub mod kernels;
+pub mod kill;
 pub mod lifecycle;
 pub mod links;
 pub mod local_mounts;

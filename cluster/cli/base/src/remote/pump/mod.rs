@@ -12,6 +12,9 @@ use tokio::sync::mpsc;
 
 use crate::error::{CliError, code};
 
+/// Most bytes that [`request`] takes from a guest.
+const COLLECTED_MAX: usize = 16 << 20;
+
 /// An exec stream that did not end with an exit.
 #[derive(Debug, thiserror::Error)]
 pub enum PumpError {
@@ -64,6 +67,28 @@ pub async fn converse(
     show: impl AsyncFnMut(OutputStream, &[u8]) -> Result<(), PumpError>,
 ) -> Result<WorkloadExit, PumpError> {
     exchange(stream, std::slice::from_ref(first), input, &mut events, &mut Call(show)).await
+}
+
+/// Sends one frame, and appends all standard output to `output`.
+pub async fn request(
+    stream: impl AsyncRead + AsyncWrite,
+    frame: Frame,
+    output: &mut Vec<u8>,
+) -> Result<WorkloadExit, PumpError> {
+    let (_events, mut events) = mpsc::channel(1);
+    relay(stream, &[frame], &mut events, output).await
+}
+
+impl Viewer for Vec<u8> {
+    async fn show(&mut self, from: OutputStream, bytes: &[u8]) -> Result<(), PumpError> {
+        if self.len() > COLLECTED_MAX {
+            return Err(PumpError::Output(io::Error::other("the VM has sent too much")));
+        }
+        if from == OutputStream::Stdout {
+            self.extend_from_slice(bytes);
+        }
+        Ok(())
+    }
 }
 
 /// Like [`converse`], for input that arrives as frames.

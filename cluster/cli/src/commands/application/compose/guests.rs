@@ -21,21 +21,12 @@ use crate::options::moments;
 use crate::options::vm::VmArg;
 use crate::output::results::lines;
 use crate::remote::context::Context;
+use crate::remote::guest::PROCESSES;
 use crate::units;
 
 /// Starts its arguments in the background. Init ends a command whose connection closes, but not its children.
 const DETACH: &str = r#"command -v "$1" >/dev/null || { echo "$1: not found" >&2; exit 127; }
 "$@" </dev/null >/dev/null 2>&1 &"#;
-/// Lists the other processes. Few images have `ps`.
-const PROCESSES: &str = r#"row() { printf '%-8s%-8s%-8s%s\n' "$@"; }
-row UID PID PPID CMD
-cd /proc
-for pid in [0-9]*; do
-    [ "$pid" != $$ ] && line=$(tr '\000-\037' ' ' <"$pid/cmdline") && [ -n "$line" ] || continue
-    while read -r key value rest; do
-        case $key in PPid:) parent=$value ;; Uid:) row "$value" "$pid" "$parent" "${line% }"; break ;; esac
-    done <"$pid/status" || :
-done 2>/dev/null"#;
 
 /// One of the VMs of a service.
 #[derive(Debug, Args)]
