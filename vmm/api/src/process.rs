@@ -58,13 +58,29 @@ pub struct ProcessSettings {
     /// How readily the guest's kernel kills these processes when memory runs out, from -1000 to 1000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oom_score_adj: Option<i32>,
-    /// With the `stdio` mode `recorded`, standard input never ends. Some servers exit at its end.
+    /// With the `stdio` modes `recorded` and `followed`, standard input stays open until a client ends it.
+    /// Some servers exit at its end.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stdin_open: bool,
+    /// The workload has a pseudo-terminal instead of pipes. This has no effect with the `stdio` mode
+    /// `console`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub terminal: Option<Terminal>,
     /// Variables of the image that are removed. Those in `env` of the VM stay.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub unset_env: BTreeSet<String>,
+}
+
+/// The size that a terminal has at first. 0 means unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Terminal {
+    /// Width in characters.
+    pub columns: u16,
+    /// Height in lines.
+    pub rows: u16,
 }
 
 /// A resource limit, in the units of setrlimit(2).

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 /// name has a dot and belongs to no module.
 const WORD: &str = "blixard.streams=";
 
-/// The streams of a workload without a terminal: pipes to init, which sends the output to the host. Without a
-/// mode, the workload has the serial console as its terminal.
+/// The streams of a workload: pipes or a terminal that lead to init, which sends the output to the host.
+/// Without a mode, the workload has the serial console as its terminal.
 ///
 /// The command line of `blixard` asks for a mode with a word of the kernel's command line, because all
 /// versions of node and agent pass that on.

@@ -45,8 +45,13 @@ impl LogPaths {
 
     /// Leads both paths to the console, for a workload that has it as its terminal.
     pub fn lead_to_console(&self) {
+        self.lead_to(Path::new("/dev/console"));
+    }
+
+    /// Leads both paths to the terminal of the workload.
+    pub fn lead_to(&self, terminal: &Path) {
         for name in ["1", "2"] {
-            if let Err(error) = symlink("/dev/console", Path::new(FOLDER).join(name)) {
+            if let Err(error) = symlink(terminal, Path::new(FOLDER).join(name)) {
                 console::line(&format!("cannot offer {FOLDER}/{name}: {error}"));
             }
         }

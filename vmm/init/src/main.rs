@@ -39,6 +39,7 @@ mod console_mask;
 mod conventions;
 mod copied;
 mod devices;
+mod docker_socket;
 mod exec;
 mod files;
 mod grow;
@@ -154,7 +155,7 @@ struct Guest {
     children: Option<Arc<Children>>,
     link: Option<Arc<Link>>,
     identity: Arc<CurrentIdentity>,
-    /// Streams of a workload without a terminal.
+    /// Streams of a workload that does not use the serial console.
     streams: Arc<OnceLock<Arc<Streams>>>,
     executor: Option<Arc<Executor>>,
     checks: Option<Arc<Checks>>,
@@ -416,7 +417,7 @@ fn start(
     log_paths: Option<&LogPaths>,
     send: Sender<Event>,
 ) -> Result<Workload, Problem> {
-    let Some(mode) = mode.filter(|mode| !workload::keeps_console(&command.args, *mode)) else {
+    let Some(mode) = mode.filter(|mode| !workload::keeps_console(command, *mode)) else {
         log_paths.into_iter().for_each(LogPaths::lead_to_console);
         return Ok(Workload::start(children, command, None, send)?);
     };
@@ -426,15 +427,9 @@ fn start(
         drop(executor.secrets.index());
         Arc::new(move || executor.secrets.index())
     });
-    let pipe = |stream| log_paths.map_or_else(command::pipe, |paths| paths.pipe(stream));
-    let opened = Streams::open(mode, streams::PATIENCE, secrets, pipe, || vsock::connect_to(OUTPUT_PORT));
-    let (streams, mut theirs) = opened.map_err(Problem::Thread)?;
-    if command.process.stdin_open && mode == StreamMode::Recorded {
-        let (input, writer) = command::pipe().map_err(Problem::Thread)?;
-        // The pipe stays open as long as the guest runs.
-        std::mem::forget(writer);
-        theirs.stdin = input.into();
-    }
+    let (ours, theirs) = streams::ends::open(&command.process, mode, log_paths).map_err(Problem::Thread)?;
+    let opened = Streams::open(mode, streams::PATIENCE, secrets, ours, || vsock::connect_to(OUTPUT_PORT));
+    let streams = opened.map_err(Problem::Thread)?;
     let streams = guest.streams.get_or_init(|| streams);
     let started = Workload::start(children, command, Some(theirs), send);
     Ok(started.inspect_err(|refusal| streams.refuse(&format!("{refusal}\n"), refusal.exit()))?)

@@ -88,7 +88,7 @@ fn executes_s6(workload: &Command) -> bool {
 }
 
 /// Whether a workload has the console as its terminal although it could have pipes.
-pub fn keeps_console(args: &[String], mode: StreamMode) -> bool {
+pub fn keeps_console(Command { args, process, .. }: &Command, mode: StreamMode) -> bool {
     let program = args.first().map_or("", String::as_str);
     // Inits of distributions write to the console themselves and offer a login there. That of s6-overlay
     // writes to its standard output.
@@ -96,7 +96,7 @@ pub fn keeps_console(args: &[String], mode: StreamMode) -> bool {
     // A shell without input would end at once. On the console it can be used later.
     let name = Path::new(program).file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let is_shell = args.len() == 1 && ["sh", "bash", "ash", "dash", "zsh"].contains(&name);
-    is_init || (is_shell && mode == StreamMode::Recorded)
+    is_init || (is_shell && mode == StreamMode::Recorded && process.terminal.is_none())
 }
 
 /// How the workload ended.
@@ -217,8 +217,8 @@ fn spawn(
     let open =
         || File::options().read(true).write(true).custom_flags(libc::O_NOCTTY).open("/dev/console").ok();
     let console = if streams.is_none() { open() } else { None };
-    let terminal =
-        console.is_some().then_some(if is_init_of_a_system(&workload.args) { "linux" } else { "xterm" });
+    let has_terminal = console.is_some() || streams.as_ref().is_some_and(|streams| streams.is_terminal);
+    let terminal = has_terminal.then_some(if is_init_of_a_system(&workload.args) { "linux" } else { "xterm" });
     let options = SpawnOptions { terminal, make_directory: true, is_process_1 };
     let (mut command, identity) = command::prepare(workload, options)?;
     // `/sbin/init` is a link to systemd in many images.
@@ -307,7 +307,8 @@ mod tests {
     #[test]
     fn inits_and_shells_without_input_keep_the_console() {
         let keeps = |mode, args: &[&str]| {
-            keeps_console(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>(), mode)
+            let args = args.iter().map(|a| (*a).to_owned()).collect();
+            keeps_console(&Command { args, ..Command::default() }, mode)
         };
         for mode in [StreamMode::Recorded, StreamMode::Followed, StreamMode::Connected] {
             assert!(keeps(mode, &["/sbin/init"]) && !keeps(mode, &["/init"]) && !keeps(mode, &["nginx"]));

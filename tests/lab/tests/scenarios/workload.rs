@@ -12,6 +12,7 @@ use crate::terminal::Terminal;
 pub const ALL: &[Scenario] = &[
     one_host!(one_mebibyte_through_exec_arrives_intact),
     one_host!(run_without_a_terminal_works_as_a_pipe_and_records_the_output).long(),
+    one_host!(run_with_a_terminal_passes_its_size_and_keys_and_can_be_attached_again).long(),
     one_host!(health_is_shown_and_an_unhealthy_vm_restarts),
     one_host!(init_checks_a_server_over_http_and_tcp).long(),
     one_host!(exit_codes_and_signals_of_a_workload_are_reported).warm(),
@@ -40,6 +41,26 @@ fn one_mebibyte_through_exec_arrives_intact(host: Host) {
     let both = host.blixard(&["exec", "pipe", "sh", "-c", "echo out; echo err >&2"]);
     assert_eq!((both.out.trim(), both.err.trim()), ("out", "err"));
     host.remove("pipe");
+}
+
+fn run_with_a_terminal_passes_its_size_and_keys_and_can_be_attached_again(host: Host) {
+    let workload =
+        "tty; stty size; echo \"<0>kernel\" >/dev/kmsg; echo ready; read a; read b; echo $a-$b; exit 3";
+    // Types the keys when the command has printed a text, and returns all that it has printed.
+    let typed = |command: &str, awaited: &str, keys: &str| {
+        host.enter(&format!(
+            "cd $(mktemp -d); cat >line <<'END'\nstty rows 31 cols 101; {command}; echo code $?\nEND\n: >screen
+            (until grep -q {awaited} screen; do sleep 0.1; done; printf '{keys}'
+             until grep -q code screen; do sleep 0.1; done) | script -qfc 'sh line' /dev/null >screen; cat screen"
+        ))
+    };
+    let first =
+        typed(&format!("blixard run -t --name shell busybox sh -c '{workload}'"), "ready", r"one\r\020\021");
+    assert!(first.contains("/dev/pts/0\r\n31 101\r\nready\r\n") && first.contains("code 130"), "{first}");
+    let second = typed("blixard attach shell", "Connected", r"two\r");
+    assert!(second.contains("one-two") && !second.contains("ready"), "{second}");
+    host.soon_shows("blixard inspect shell", "\"stopped\"");
+    host.shows("blixard logs shell", "one-two");
 }
 
 fn run_without_a_terminal_works_as_a_pipe_and_records_the_output(host: Host) {

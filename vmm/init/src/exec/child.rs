@@ -103,7 +103,10 @@ impl Streams {
 }
 
 /// Opens a terminal that belongs to the command's user. Returns our side and the command's side.
-fn open_terminal(columns: u16, rows: u16, uid: u32) -> io::Result<(File, File)> {
+///
+/// # Errors
+/// There are too many terminals or open files.
+pub fn open_terminal(columns: u16, rows: u16, uid: u32) -> io::Result<(File, File)> {
     let flags = OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
     let ours = nix::pty::posix_openpt(flags)?;
     nix::pty::unlockpt(&ours)?;

@@ -35,6 +35,11 @@ impl Input {
         self.pending.len() >= LOW
     }
 
+    /// True once the end of the input was added.
+    pub fn ends(&self) -> bool {
+        self.ends
+    }
+
     /// Adds the bytes of a frame; none mean the end of the input. If the program no longer reads, they are
     /// dropped, as a pipe without a reader would do.
     pub fn add(&mut self, bytes: Vec<u8>) {

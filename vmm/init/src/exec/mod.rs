@@ -27,6 +27,7 @@ use crate::secrets::Secrets;
 use crate::stack::stores::Stores;
 use crate::streams::Streams;
 use crate::workload::Event;
+pub use child::open_terminal;
 use wire::Wire;
 
 /// Maximum number of commands at once.
@@ -42,7 +43,7 @@ pub struct Executor {
     workload: Command,
     /// The secrets of the workload.
     pub secrets: Secrets,
-    /// The streams of the workload, if it has no terminal.
+    /// The streams of the workload, unless it uses the serial console.
     streams: OnceLock<Arc<Streams>>,
     /// The top folders of the writable named volumes.
     volumes: OnceLock<Vec<PathBuf>>,

@@ -71,7 +71,7 @@ impl Host {
         }
     }
 
-    fn wait_for(&mut self, text: &str) {
+    pub fn wait_for(&mut self, text: &str) {
         let mut seen = vec![];
         while !String::from_utf8_lossy(&seen).contains(text) {
             match self.next() {

@@ -1,15 +1,16 @@
-//! A client that follows the workload over an exec stream: it gets all output and then the exit, and may
-//! provide standard input. One that was cut off can continue where it was.
+//! The clients of the workload, each on an exec stream: they get output and then the exit, and may provide
+//! standard input. One client follows all output, and can continue where it was cut off. Any number can join
+//! for the output from then on.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeReader, Read};
 use std::os::fd::AsFd;
 
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::guest::frame::{FROM_NOW, Frame};
 use libc::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP};
 
-use super::{CHUNK, Presence, Reader, Streams, frame};
+use super::{CHUNK, Presence, Reader, Seat, State, Streams, frame};
 use crate::exec::input::Input;
 use crate::exec::wire::{Wire, WireError};
 use crate::link::set_nonblocking;
@@ -48,20 +49,21 @@ impl Streams {
             }
         };
         let number = client.number;
+        if from == FROM_NOW {
+            // The client learns that it misses nothing from here on.
+            wire.send(&Frame::Stdout(vec![]));
+        }
         let result = self.serve(client, wire).and_then(|exit| {
             wire.send(&Frame::Exit(exit));
             wire.drain()
         });
         let mut state = self.lock();
-        if state.clients == number {
-            state.wake = None;
-            state.client = match result {
-                Ok(()) => Reader { presence: Presence::Gone, ..state.client },
-                Err(_) => {
-                    let at = state.client.at.saturating_sub(IN_TRANSIT).max(state.history.begin());
-                    Reader::expected(at, self.patience)
-                }
-            };
+        if let Some(Seat { reader, .. }) = state.clients.remove(&number)
+            && result.is_err()
+            && state.follower == number
+        {
+            let at = reader.at.saturating_sub(IN_TRANSIT).max(state.history.begin());
+            state.clients.insert(number, Seat::expected(at, self.patience));
         }
         drop(state);
         self.changed.notify_all();
@@ -74,24 +76,34 @@ impl Streams {
         set_nonblocking(&woken)?;
         set_nonblocking(&wake)?;
         let mut state = self.lock();
-        if from < state.history.begin() {
+        let at = if from == FROM_NOW { state.history.end() } else { from };
+        if at < state.history.begin() {
             return Ok(Err("the VM no longer has the beginning of this output"));
         }
-        if from > state.history.end() {
+        if at > state.history.end() {
             return Ok(Err("the workload has not written that much output"));
         }
-        state.clients += 1;
-        state.wake = Some(wake);
-        state.client = Reader { at: from, presence: Presence::Here };
-        let stdin = if stdin { state.stdin.take() } else { None };
-        Ok(Ok(Client { number: state.clients, woken, stdin }))
+        let stdin = match stdin {
+            true if self.has_one_writer => state.stdin.take(),
+            true => state.stdin.as_ref().map(File::try_clone).transpose()?,
+            false => None,
+        };
+        state.newest += 1;
+        let number = state.newest;
+        if from != FROM_NOW {
+            let replaced = std::mem::replace(&mut state.follower, number);
+            state.clients.remove(&replaced);
+        }
+        let reader = Reader { at, presence: Presence::Here };
+        state.clients.insert(number, Seat { reader, wake: Some(wake), waits: false });
+        Ok(Ok(Client { number, woken, stdin }))
     }
 
     fn serve(&self, client: Client, wire: &mut Wire) -> Result<WorkloadExit, WireError> {
         let Client { number, mut woken, stdin } = client;
-        let mut input = Input::new(stdin, false);
+        let mut input = Input::new(stdin, self.terminal.is_some());
         loop {
-            input.pass_on(|input| take_frame(wire, input))?;
+            input.pass_on(|input| self.take_frame(wire, input))?;
             let mut has_all = false;
             while wire.wants_output() && !has_all {
                 match self.next(number)? {
@@ -129,31 +141,36 @@ impl Streams {
 
     fn next(&self, number: u64) -> io::Result<Next> {
         let mut state = self.lock();
-        if state.clients != number {
-            return Err(ErrorKind::ConnectionAborted.into());
-        }
-        if let Some((stream, bytes)) = state.history.read(state.client.at, CHUNK) {
-            state.client.at += u64::try_from(bytes.len()).unwrap_or(0);
+        let exit = state.exit.filter(|_| state.complete);
+        let State { clients, history, .. } = &mut *state;
+        let seat = clients.get_mut(&number).ok_or(ErrorKind::ConnectionAborted)?;
+        if let Some((stream, bytes)) = history.read(seat.reader.at, CHUNK) {
+            seat.reader.at += u64::try_from(bytes.len()).unwrap_or(0);
             drop(state);
             self.changed.notify_all();
             return Ok(Next::Output(frame(stream, bytes)));
         }
-        if let Some(exit) = state.exit.filter(|_| state.complete) {
-            return Ok(Next::Ended(exit));
-        }
-        state.client_waits = true;
-        Ok(Next::Nothing)
+        seat.waits = true;
+        Ok(exit.map_or(Next::Nothing, Next::Ended))
     }
-}
 
-/// Takes one frame, if there is one.
-fn take_frame(wire: &mut Wire, input: &mut Input) -> Result<bool, WireError> {
-    match wire.next()? {
-        None => return Ok(false),
-        Some(Frame::Stdin(bytes)) => input.add(bytes),
-        // A workload without a terminal has no size, and the host signals it by stopping the VM.
-        Some(Frame::Resize(..) | Frame::Signal(_)) => {}
-        Some(_) => return Err(io::Error::from(ErrorKind::InvalidData).into()),
+    /// Takes one frame, if there is one.
+    fn take_frame(&self, wire: &mut Wire, input: &mut Input) -> Result<bool, WireError> {
+        match wire.next()? {
+            None => return Ok(false),
+            // As on a console, the end of a client's input is not typed.
+            Some(Frame::Stdin(bytes)) if bytes.is_empty() && self.terminal.is_some() => {}
+            Some(Frame::Stdin(bytes)) => {
+                input.add(bytes);
+                if input.ends() {
+                    self.lock().stdin = None;
+                }
+            }
+            Some(Frame::Resize(columns, rows)) => self.resize(columns, rows),
+            // The host signals the workload over a stream of its own.
+            Some(Frame::Signal(_)) => {}
+            Some(_) => return Err(io::Error::from(ErrorKind::InvalidData).into()),
+        }
+        Ok(true)
     }
-    Ok(true)
 }

@@ -1,22 +1,23 @@
-//! The standard streams of a workload without a terminal: pipes to init. One thread reads the output into a
-//! bounded history. The history has two readers: the host, which records the output ([`record`]), and a
-//! client that follows the workload ([`client`]). Only the host's copy has its secrets masked ([`masking`]).
+//! The standard streams of a workload: pipes to init, or a terminal ([`ends`]). One thread reads the output
+//! into a bounded history. The history has two kinds of readers: the host, which records the output
+//! ([`record`]), and clients ([`client`]). Only the host's copy has its secrets masked ([`masking`]).
 //!
 //! As with a pipe, a connected reader that is slow blocks the workload, so that nothing is lost. The workload
 //! waits a limited time for a reader that has not connected yet or was disconnected. Without readers the
 //! oldest output is dropped.
 
 mod client;
+pub mod ends;
 mod history;
 mod masking;
 mod record;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::process::Stdio;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -27,8 +28,10 @@ use blixard_vmm_api::output::OutputStream;
 use blixard_vmm_api::streams::StreamMode;
 use libc::POLLIN;
 
-use crate::link::set_nonblocking;
-use crate::{command, sys};
+use crate::link::is_transient;
+use crate::sys;
+use ends::Ours;
+pub use ends::Theirs;
 pub use history::History;
 use masking::Masking;
 pub use masking::SecretIndex;
@@ -41,37 +44,31 @@ const RECORD_LIMIT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(200);
 /// Most bytes of one read.
 const CHUNK: usize = 64 << 10;
-
-/// The workload's sides of the streams.
-pub struct Theirs {
-    /// Standard input.
-    pub stdin: Stdio,
-    /// Standard output.
-    pub stdout: PipeWriter,
-    /// Standard error.
-    pub stderr: PipeWriter,
-}
+/// More than Linux keeps in a terminal.
+const TERMINAL_BYTES_MAX: usize = 1 << 20;
 
 /// Init's side of the streams.
 pub struct Streams {
     state: Mutex<State>,
     changed: Condvar,
     patience: Duration,
+    terminal: Option<File>,
+    /// The pipe for standard input belongs to the first client that provides input, and ends with it.
+    has_one_writer: bool,
 }
 
 struct State {
     history: History,
     record: Reader,
-    client: Reader,
-    /// Counts the clients. A new one replaces the one before.
-    clients: u64,
-    /// Wakes the thread of the client.
-    wake: Option<PipeWriter>,
-    /// The client waits for output.
-    client_waits: bool,
+    /// The clients that are connected or expected, by their numbers.
+    clients: BTreeMap<u64, Seat>,
+    /// The number of the newest client.
+    newest: u64,
+    /// The number of the client that gets all output. A new one replaces the one before.
+    follower: u64,
     /// Init must reconnect to the host.
     reconnects: bool,
-    /// For the client that provides standard input.
+    /// For the clients that provide standard input.
     stdin: Option<File>,
     /// Closed when the workload has ended.
     alive: Option<PipeWriter>,
@@ -110,14 +107,35 @@ impl Reader {
     }
 }
 
+/// The place of a client.
+struct Seat {
+    reader: Reader,
+    /// Wakes the thread of the client.
+    wake: Option<PipeWriter>,
+    /// The client waits for output.
+    waits: bool,
+}
+
+impl Seat {
+    fn expected(at: u64, patience: Duration) -> Self {
+        Self { reader: Reader::expected(at, patience), wake: None, waits: false }
+    }
+}
+
 impl State {
-    fn wake_client(&mut self) {
-        if std::mem::take(&mut self.client_waits)
-            && let Some(wake) = &mut self.wake
-        {
-            // If the pipe is full, the client wakes up anyway.
-            let _woken = wake.write(&[1]);
+    fn wake_clients(&mut self) {
+        for seat in self.clients.values_mut() {
+            if std::mem::take(&mut seat.waits)
+                && let Some(wake) = &mut seat.wake
+            {
+                // If the pipe is full, the client wakes up anyway.
+                let _woken = wake.write(&[1]);
+            }
         }
+    }
+
+    fn any_client(&self, test: impl Fn(&Reader) -> bool) -> bool {
+        self.clients.values().any(|seat| test(&seat.reader))
     }
 }
 
@@ -132,7 +150,7 @@ pub fn frame(stream: OutputStream, bytes: Vec<u8>) -> Frame {
 impl Streams {
     /// Opens the streams of a workload. It waits for readers as long as `patience`, which is [`PATIENCE`]
     /// except in tests. `connect` connects to the host, which records the output. `secrets` are masked in
-    /// that record. `pipe` opens the pipe for each output.
+    /// that record.
     ///
     /// # Errors
     /// A pipe or a thread cannot be created.
@@ -140,30 +158,18 @@ impl Streams {
         mode: StreamMode,
         patience: Duration,
         secrets: Option<SecretIndex>,
-        pipe: impl Fn(OutputStream) -> io::Result<(PipeReader, PipeWriter)>,
+        Ours { outputs, stdin, terminal }: Ours,
         connect: impl Fn() -> io::Result<OwnedFd> + Send + 'static,
-    ) -> io::Result<(Arc<Self>, Theirs)> {
-        let (stdout, theirs_out) = pipe(OutputStream::Stdout)?;
-        let (stderr, theirs_err) = pipe(OutputStream::Stderr)?;
+    ) -> io::Result<Arc<Self>> {
         let (ended, alive) = io::pipe()?;
-        let (mut theirs_in, mut stdin) = (Stdio::null(), None);
-        if mode == StreamMode::Connected {
-            let (theirs, write) = command::pipe()?;
-            set_nonblocking(&write)?;
-            (theirs_in, stdin) = (theirs.into(), Some(File::from(OwnedFd::from(write))));
-        }
-        let mut client = Reader::expected(0, patience);
-        if mode == StreamMode::Recorded {
-            client.presence = Presence::Gone;
-        }
+        let follower = (mode != StreamMode::Recorded).then(|| (0, Seat::expected(0, patience)));
         let streams = Arc::new(Self {
             state: Mutex::new(State {
                 history: History::default(),
                 record: Reader::expected(0, patience),
-                client,
-                clients: 0,
-                wake: None,
-                client_waits: false,
+                clients: follower.into_iter().collect(),
+                newest: 0,
+                follower: 0,
                 reconnects: false,
                 stdin,
                 alive: Some(alive),
@@ -172,14 +178,25 @@ impl Streams {
             }),
             changed: Condvar::new(),
             patience,
+            has_one_writer: mode == StreamMode::Connected && terminal.is_none(),
+            terminal,
         });
         let collector = Arc::clone(&streams);
-        let pipes = vec![(OutputStream::Stdout, stdout), (OutputStream::Stderr, stderr)];
-        std::thread::Builder::new().name("output".into()).spawn(move || collector.collect(pipes, &ended))?;
+        std::thread::Builder::new()
+            .name("output".into())
+            .spawn(move || collector.collect(outputs, &ended))?;
         let recorder = Arc::clone(&streams);
         let record = move || recorder.record(&connect, secrets.map(Masking::new));
         std::thread::Builder::new().name("record".into()).spawn(record)?;
-        Ok((streams, Theirs { stdin: theirs_in, stdout: theirs_out, stderr: theirs_err }))
+        Ok(streams)
+    }
+
+    /// Gives the terminal a new size, if the workload has one.
+    pub fn resize(&self, columns: u16, rows: u16) {
+        if let Some(terminal) = &self.terminal {
+            // This fails only for a terminal that was hung up.
+            let _gone = sys::set_terminal_size(terminal.as_fd(), columns, rows);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -200,7 +217,7 @@ impl Streams {
     /// not ready. The host records it.
     pub fn refuse(&self, reason: &str, exit: WorkloadExit) {
         self.add(OutputStream::Stderr, reason.as_bytes());
-        self.lock().client.presence = Presence::Gone;
+        self.lock().clients.clear();
         self.finish(exit, || false);
     }
 
@@ -211,12 +228,14 @@ impl Streams {
         let mut state = self.lock();
         state.exit = Some(exit);
         state.alive = None;
-        state.wake_client();
-        while state.client.is_waited_for() || (state.record.is_waited_for() && Instant::now() < recorded) {
+        state.wake_clients();
+        while state.any_client(Reader::is_waited_for)
+            || (state.record.is_waited_for() && Instant::now() < recorded)
+        {
             // The host ends the VM soon, so do not wait for a client that may never come.
             is_stopping = is_stopping || stops();
-            if is_stopping && state.client.presence != Presence::Here {
-                state.client.presence = Presence::Gone;
+            if is_stopping {
+                state.clients.retain(|_, seat| seat.reader.presence == Presence::Here);
             }
             state = self.wait(state);
         }
@@ -224,7 +243,7 @@ impl Streams {
 
     /// Reads the output of the workload until it has ended, and then what is left in the pipes. Other
     /// processes may keep them open.
-    fn collect(&self, mut pipes: Vec<(OutputStream, PipeReader)>, ended: &PipeReader) {
+    fn collect(&self, mut pipes: Vec<(OutputStream, File)>, ended: &PipeReader) {
         let mut has_ended = false;
         while !has_ended {
             let outputs = pipes.iter().map(|(_, pipe)| pipe.as_fd());
@@ -233,33 +252,36 @@ impl Streams {
             let mut ready = sys::poll(&watched, None).into_iter().map(|events| events != 0);
             has_ended = ready.next().unwrap_or(false);
             pipes.retain_mut(|(stream, pipe)| {
-                !ready.next().unwrap_or(false) || self.take(*stream, pipe, CHUNK) > 0
+                !ready.next().unwrap_or(false) || self.take(*stream, pipe, CHUNK).is_some()
             });
         }
         for (stream, pipe) in &mut pipes {
-            let mut left = sys::readable_bytes(pipe.as_fd()).unwrap_or(0);
-            while left > 0 {
-                match self.take(*stream, pipe, left) {
-                    0 => break,
-                    length => left = left.saturating_sub(length),
-                }
+            // A terminal does not count all that it holds, but a read waits for what is on its way.
+            let counted = || sys::readable_bytes(pipe.as_fd()).unwrap_or(0);
+            let mut left = if self.terminal.is_some() { TERMINAL_BYTES_MAX } else { counted() };
+            while left > 0
+                && let Some(length @ 1..) = self.take(*stream, pipe, left)
+            {
+                left = left.saturating_sub(length);
             }
         }
         let mut state = self.lock();
         state.complete = true;
-        state.wake_client();
+        state.wake_clients();
         drop(state);
         self.changed.notify_all();
     }
 
-    /// Reads at most `most` bytes from a pipe that is ready. Returns 0 at its end.
-    fn take(&self, stream: OutputStream, pipe: &mut PipeReader, most: usize) -> usize {
+    /// Reads at most `most` bytes from a pipe that was ready. Returns `None` at its end.
+    fn take(&self, stream: OutputStream, pipe: &mut File, most: usize) -> Option<usize> {
         let mut bytes = vec![0; most.min(CHUNK)];
-        let length = pipe.read(&mut bytes).unwrap_or(0);
-        if length > 0 {
-            self.add(stream, bytes.get(..length).unwrap_or_default());
-        }
-        length
+        let length = match pipe.read(&mut bytes) {
+            // Ctrl-C drops what a terminal holds.
+            Err(error) if is_transient(&error) => return Some(0),
+            read => read.ok().filter(|length| *length > 0)?,
+        };
+        self.add(stream, bytes.get(..length).unwrap_or_default());
+        Some(length)
     }
 
     /// Adds output to the history. Waits as long as a reader needs the bytes that would be dropped.
@@ -268,14 +290,14 @@ impl Streams {
         loop {
             let begin = state.history.begin_with(bytes.len());
             let needs = |reader: &Reader| reader.at < begin && reader.is_waited_for();
-            if !needs(&state.record) && !needs(&state.client) {
+            if !needs(&state.record) && !state.any_client(needs) {
                 break;
             }
             state = self.wait(state);
         }
         state.history.push(stream, bytes);
         state.record.at = state.record.at.max(state.history.begin());
-        state.wake_client();
+        state.wake_clients();
         drop(state);
         self.changed.notify_all();
     }

@@ -6,8 +6,9 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
-use blixard_vmm_api::guest::frame::{HEADER, decode_header};
+use blixard_vmm_api::guest::frame::{FROM_NOW, HEADER, decode_header};
 use blixard_vmm_api::mask::Pieces;
+use blixard_vmm_api::process::{ProcessSettings, Terminal};
 
 use super::*;
 use crate::children::tests::children;
@@ -29,7 +30,8 @@ fn start(
     script: &str,
     connect: impl Fn() -> io::Result<OwnedFd> + Send + 'static,
 ) -> Running {
-    run(Streams::open(mode, patience, None, |_| command::pipe(), connect).unwrap(), script)
+    let (ours, theirs) = ends::open(&ProcessSettings::default(), mode, None).unwrap();
+    run((Streams::open(mode, patience, None, ours, connect).unwrap(), theirs), script)
 }
 
 fn run((streams, theirs): (Arc<Streams>, Theirs), script: &str) -> Running {
@@ -95,7 +97,8 @@ fn open_with_secret(mode: StreamMode) -> ((Arc<Streams>, Theirs), mpsc::Sender<U
     let index: SecretIndex = Arc::new(move || Arc::clone(&pieces));
     let (offer, connections) = mpsc::channel::<UnixStream>();
     let connect = move || connections.recv().map(OwnedFd::from).map_err(io::Error::other);
-    (Streams::open(mode, LONG, Some(index), |_| command::pipe(), connect).unwrap(), offer)
+    let (ours, theirs) = ends::open(&ProcessSettings::default(), mode, None).unwrap();
+    ((Streams::open(mode, LONG, Some(index), ours, connect).unwrap(), theirs), offer)
 }
 
 fn accept(offer: &mpsc::Sender<UnixStream>) -> UnixStream {
@@ -171,4 +174,48 @@ fn a_workload_without_input_and_readers_does_not_hang() {
     running.finished.join().unwrap();
     let refused = attach(&running.executor, 0, false).finish().last;
     assert!(matches!(refused, Frame::Refused(_)), "its beginning is gone: {refused:?}");
+}
+
+fn start_with(settings: &ProcessSettings, mode: StreamMode, script: &str) -> Running {
+    let (ours, theirs) = ends::open(settings, mode, None).unwrap();
+    run((Streams::open(mode, LONG, None, ours, no_host).unwrap(), theirs), script)
+}
+
+/// Returns when the client has joined.
+fn join(running: &Running, stdin: bool) -> Host {
+    let mut host = Host::of(&running.executor);
+    host.send(&Frame::Attach { from: FROM_NOW, stdin });
+    assert_eq!(host.next(), Frame::Stdout(vec![]));
+    host
+}
+
+#[test]
+fn clients_join_for_new_output_and_share_an_open_input_until_one_ends_it() {
+    let settings = ProcessSettings { stdin_open: true, ..ProcessSettings::default() };
+    let running = start_with(&settings, StreamMode::Recorded, "cat");
+    let (mut reader, mut first) = (join(&running, false), join(&running, true));
+    first.send(&Frame::Stdin(b"one ".to_vec()));
+    first.wait_for("one ");
+    drop(first);
+    let mut second = join(&running, true);
+    second.send(&Frame::Stdin(b"two".to_vec()));
+    second.send(&Frame::Stdin(vec![]));
+    assert_eq!(second.finish().stdout, b"two");
+    assert_eq!(reader.finish().stdout, b"one two");
+    running.finished.join().unwrap();
+}
+
+#[test]
+fn a_terminal_has_its_size_takes_a_new_one_and_loses_no_output_at_the_end() {
+    let terminal = Some(Terminal { columns: 100, rows: 31 });
+    let settings = ProcessSettings { terminal, ..ProcessSettings::default() };
+    let running = start_with(&settings, StreamMode::Connected, "stty size; read x; stty size >&2; seq 9999");
+    let mut host = attach(&running.executor, 0, true);
+    host.wait_for("31 100\r\n");
+    let mut resize = Host::of(&running.executor);
+    resize.send(&Frame::Resize(77, 22));
+    assert_eq!(resize.finish().last, Frame::Exit(WorkloadExit::Code(0)));
+    host.send(&Frame::Stdin(b"go\r".to_vec()));
+    let numbers: String = (1..=9999).map(|number| number.to_string() + "\r\n").collect();
+    assert!(host.finish().stdout == format!("go\r\n22 77\r\n{numbers}").as_bytes());
 }

@@ -35,9 +35,9 @@ pub struct RunOptions {
     /// Connect standard input
     #[arg(short, long)]
     pub interactive: bool,
-    /// Run the command on the VM's console, connected to this terminal (detach: ctrl-p ctrl-q)
+    /// Run the command in a terminal that is connected to this one (detach: ctrl-p ctrl-q)
     ///
-    /// With --detach, `blixard attach` connects to the console later.
+    /// With --detach, that is the VM's serial console, and `blixard attach` connects to it later.
     #[arg(short, long)]
     pub tty: bool,
     /// Do not remove terminal control sequences from the output

@@ -57,30 +57,39 @@ pub fn size() -> (u16, u16) {
     terminal_size::terminal_size_of(io::stdin()).map_or((80, 24), |(width, height)| (width.0, height.0))
 }
 
-/// Looks for ctrl-p ctrl-q in what is typed.
-#[derive(Debug, Default)]
+/// Looks for the keys that detach in what is typed.
+#[derive(Debug)]
 pub struct DetachKeys {
-    /// A ctrl-p is held back until the next key.
-    pending: bool,
+    keys: Vec<u8>,
+    /// Their beginning is held back until the next key.
+    pending: Vec<u8>,
 }
 
 const CTRL_P: u8 = 0x10;
 const CTRL_Q: u8 = 0x11;
 
+impl Default for DetachKeys {
+    fn default() -> Self {
+        Self::of(vec![CTRL_P, CTRL_Q])
+    }
+}
+
 impl DetachKeys {
+    /// Looks for these keys instead of ctrl-p ctrl-q.
+    pub fn of(keys: Vec<u8>) -> Self {
+        Self { keys, pending: vec![] }
+    }
+
     /// Returns the bytes for the guest, and whether the user detached after them.
     pub fn feed(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
         let mut pass = Vec::with_capacity(typed.len() + 1);
         for byte in typed {
-            match (self.pending, *byte) {
-                (true, CTRL_Q) => return (pass, true),
-                (true, CTRL_P) => pass.push(CTRL_P),
-                (true, other) => {
-                    pass.extend([CTRL_P, other]);
-                    self.pending = false;
-                }
-                (false, CTRL_P) => self.pending = true,
-                (false, other) => pass.push(other),
+            self.pending.push(*byte);
+            while !self.keys.starts_with(&self.pending) {
+                pass.push(self.pending.remove(0));
+            }
+            if self.pending == self.keys {
+                return (pass, true);
             }
         }
         (pass, false)

@@ -48,7 +48,8 @@ pub async fn send_input(frames: Sender<Frame>, mut keys: Option<DetachKeys>) {
     // A read error counts as the end of the input.
     while let Ok(length @ 1..) = input.read(&mut buffer).await {
         let typed = buffer.get(..length).unwrap_or_default();
-        let (bytes, has_left) = keys.as_mut().map_or_else(|| (typed.to_vec(), false), |keys| keys.feed(typed));
+        let (bytes, has_left) =
+            keys.as_mut().map_or_else(|| (typed.to_vec(), false), |keys| keys.feed(typed));
         if !bytes.is_empty() {
             frames.send(Frame::Stdin(bytes)).await.ok();
         }

@@ -17,7 +17,6 @@ use blixard_vmm_api::guest::{Command, WorkloadExit};
 use blixard_vmm_api::output::OutputStream;
 use blixard_workflow::wait::VmRef;
 use clap::Args;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::error::CliError;
@@ -27,6 +26,7 @@ use crate::output::results::created;
 use crate::output::terminal::{self, RawMode};
 use crate::remote::context::Context;
 use crate::remote::exec::{lost, open, process_error};
+use crate::remote::own_streams::send_sizes;
 use crate::remote::pump::{PumpError, converse, show};
 use crate::units;
 
@@ -131,7 +131,7 @@ pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliErro
         if let Some(received) = received {
             return signals::pass_on(received, send, typed, &output).await;
         }
-        sizes(send).await;
+        send_sizes(send).await;
         std::future::pending().await
     };
     let first = Frame::Start(request);
@@ -167,17 +167,6 @@ async fn explain_silence(context: &Context, vm: VmRef<'_>, output: &Cell<Option<
         context.output.note(&format!("The command waits, because {} is paused{why}", view.name));
     }
     std::future::pending().await
-}
-
-/// Sends each new size of the terminal to the guest.
-async fn sizes(events: mpsc::Sender<Frame>) {
-    let Ok(mut changes) = signal(SignalKind::window_change()) else { return };
-    while changes.recv().await.is_some() {
-        let (columns, rows) = terminal::size();
-        if events.send(Frame::Resize(columns, rows)).await.is_err() {
-            return;
-        }
-    }
 }
 
 #[cfg(test)]
