@@ -69,7 +69,8 @@ impl Rules {
             })
     }
 
-    fn ignores(&self, path: &str) -> bool {
+    /// Whether the rules leave out this file.
+    pub fn ignores(&self, path: &str) -> bool {
         let path: Vec<char> = path.chars().collect();
         self.0.iter().rev().find(|rule| rule.matches(&path)).is_some_and(|rule| !rule.is_exception)
     }

@@ -32,20 +32,31 @@ pub struct Build {
 impl Build {
     /// Checks what is possible without a VM.
     pub fn new(files: BuildFiles, recipe: Recipe) -> Result<Self, CliError> {
-        recipe.names.iter().try_for_each(|name| check_name(name))?;
-        let is_wrong = |(key, value): &(&String, &String)| {
-            key.is_empty() || key.contains(['=', '\n']) || value.contains('\n')
-        };
-        if let Some((key, _)) = recipe.labels.iter().find(is_wrong) {
-            let message = format!("the label {key:?} needs a plain key, and a value in one line");
-            return Err(CliError::Usage { message, suggestion: "write it as KEY=VALUE".into() });
-        }
+        check(&recipe)?;
         let dockerfile = files.text.as_ref().map(|text| parse(&files.name, text, &recipe)).transpose()?;
         Ok(Self { files, dockerfile, recipe })
     }
 }
 
-fn parse(name: &str, text: &str, recipe: &Recipe) -> Result<Dockerfile, CliError> {
+/// Checks the names and labels of an image.
+pub fn check(recipe: &Recipe) -> Result<(), CliError> {
+    recipe.names.iter().try_for_each(|name| check_name(name))?;
+    let is_wrong = |(key, value): &(&String, &String)| {
+        key.is_empty() || key.contains(['=', '\n']) || value.contains('\n')
+    };
+    let Some((key, _)) = recipe.labels.iter().find(is_wrong) else { return Ok(()) };
+    let message = format!("the label {key:?} needs a plain key, and a value in one line");
+    Err(CliError::Usage { message, suggestion: "write it as KEY=VALUE".into() })
+}
+
+/// Reads a file of the context in the builder.
+pub async fn read_file(builder: &Builder, name: &str) -> Result<String, CliError> {
+    let (what, path) = (format!("read {name}"), format!("{CONTEXT}/{name}"));
+    Ok(String::from_utf8_lossy_owned(builder.script(&what, "cat \"$1\"", &[&path], None, BYTES_MAX).await?))
+}
+
+/// Reads the Dockerfile with this name and text.
+pub fn parse(name: &str, text: &str, recipe: &Recipe) -> Result<Dockerfile, CliError> {
     Dockerfile::parse(text, &recipe.args).map_err(|why| CliError::Vm {
         message: format!("{name}: {why}"),
         suggestion: "correct the Dockerfile".into(),
@@ -61,19 +72,30 @@ pub async fn run(
     quiet: bool,
 ) -> Result<Vec<ImageView>, CliError> {
     pull::unless_known(context, &settings.image).await?;
-    let (builder, _) = Builder::create(&context.client, &context.project, &settings.spec(), false).await?;
     let mut log = Shown { screen: Screen::for_errors(false), hidden: quiet.then(Vec::new) };
+    let work = async |builder: &Builder| in_builder(context, builder, builds, &mut log).await;
+    let built = with_builder(context, settings, work).await;
+    log.end(built.is_err());
+    built
+}
+
+/// Does `work` with a new builder, and removes that. The cluster must have its image.
+pub async fn with_builder<T>(
+    context: &Context,
+    settings: &Settings,
+    work: impl AsyncFnOnce(&Builder) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let (builder, _) = Builder::create(&context.client, &context.project, &settings.spec(), false).await?;
     let built = builder.kept_alive(async {
         builder.ready(&Progress::start(context.output, "starting the builder")).await?;
         let (open, mut stream) = tokio::io::duplex(1);
         let work = async {
             let _until_done = open;
-            in_builder(context, &builder, builds, &mut log).await
+            work(&builder).await
         };
         tokio::join!(work, builder.run_until_end(&mut stream)).0
     });
     let built = Box::pin(built).await;
-    log.end(built.is_err());
     if let Err(error) = builder.remove().await {
         context.note(&format!("Warning: the builder may stay for a minute: {error}"));
     }
@@ -103,11 +125,7 @@ async fn in_builder(
         drop(progress);
         let dockerfile = match dockerfile {
             Some(dockerfile) => dockerfile,
-            None => {
-                let (what, path) = (format!("read {}", files.name), format!("{CONTEXT}/{}", files.name));
-                let text = builder.script(&what, "cat \"$1\"", &[&path], None, BYTES_MAX).await?;
-                parse(&files.name, &String::from_utf8_lossy(&text), &recipe)?
-            }
+            None => parse(&files.name, &read_file(builder, &files.name).await?, &recipe)?,
         };
         for image in dockerfile.images() {
             // Other users of the project can enter the builder, so it gets only what it needs.

@@ -168,7 +168,7 @@ pub async fn credentials(context: &Context, image: &Reference) -> Option<Credent
 }
 
 /// Whether requests to the node are encrypted or stay on this machine.
-fn is_private(host: &Host) -> bool {
+pub fn is_private(host: &Host) -> bool {
     !matches!(host, Host::Http(authority) if !is_loopback(authority))
 }
 
