@@ -63,14 +63,14 @@ fn the_socket_gives_a_vm_its_project_and_nothing_else_wherever_it_runs(cluster: 
     assert_eq!(first.vm("made")["spec"]["env"], json!({}));
     first.soon_shows("blixard audit", "vm:default/client");
 
-    let other = if cluster.host_of("client") == first { second } else { first };
+    let other = if cluster.place("client") == Some(first) { second } else { first };
     first.enter(&format!("blixard migrate client --to {}", other.name()));
     first.shows(&list, "\"/made\"");
     first.enter("blixard suspend client && blixard resume client");
     first.shows(&list, "\"/made\"");
     other.enter("systemctl restart blixard-node blixard-docker");
     first.soon_shows(&list, "\"/made\"");
-    first.enter("blixard fork client --name copy");
+    first.enter("blixard fork client copy");
     first.fails("blixard exec copy curl -sS -m 5 --unix-socket /var/run/docker.sock http://d/_ping", "(28)");
 
     first.enter(&format!(
@@ -130,7 +130,7 @@ fn traefik_serves_a_website_through_a_rollout_and_the_loss_of_a_host(cluster: &C
     up(1);
     first.soon_shows(&get("shop"), "website-shop-1 1");
     until_served_by(&["website-www-1 1", "website-www-2 1"]);
-    let hosts = ["website-www-1", "website-www-2"].map(|vm| cluster.host_of(vm));
+    let hosts = ["website-www-1", "website-www-2"].map(|vm| cluster.place(vm));
     assert_ne!(hosts[0], hosts[1]);
 
     let ask = format!("until [ -e done ]; do {} || echo lost; sleep .1; done; touch ended", get("www"));
@@ -143,7 +143,7 @@ fn traefik_serves_a_website_through_a_rollout_and_the_loss_of_a_host(cluster: &C
     assert!(requests.contains(" 1\n") && failed.is_empty(), "{failed:?} of {}", requests.lines().count());
 
     let remaining =
-        if cluster.host_of("website-www-1") == last { "website-www-2 2" } else { "website-www-1 2" };
+        if cluster.place("website-www-1") == Some(last) { "website-www-2 2" } else { "website-www-1 2" };
     last.disconnect();
     until_served_by(&[remaining]);
     first.shows(&get("shop"), "website-shop-1 2");
