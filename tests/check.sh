@@ -18,7 +18,7 @@ linter() {
         python -m "$@"
 }
 mypy() { linter mypy --strict --cache-dir target/mypy "$@"; }
-linter flake8 --max-line-length 110 tests/ceph tests/docker tests/mesh tests/e2b bench/*.py
+linter flake8 --max-line-length 110 tests/ceph tests/docker tests/docker-clients tests/mesh tests/e2b bench/*.py
 # These run with the Python of Debian 12.
 mypy --python-version 3.11 tests/ceph tests/docker tests/mesh bench/slow-link.py
 for cases in tests/e2b/python tests/e2b/templates bench/sandboxes.py; do mypy $cases; done

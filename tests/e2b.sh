@@ -1,7 +1,7 @@
 #!/bin/sh
-# Installs E2B's SDKs from their registries in target/e2b, where the hosts of a lab find them, and the
-# linters for Python. It needs micromamba.
-#   e2b.sh pinned|newest|langchain|linters...
+# Installs E2B's SDKs from their registries in target/e2b, where the hosts of a lab find them, and also
+# Docker's clients and the linters for Python. It needs micromamba.
+#   e2b.sh pinned|newest|langchain|docker|linters...
 set -eu
 cd "$(dirname "$0")/.."
 tools=$PWD/target/e2b
@@ -37,7 +37,11 @@ for name; do
     pinned) install pinned "e2b==2.68.1 pytest==9.2.0" e2b@2.68.0 ;;
     newest) install newest "e2b pytest" e2b ;;
     langchain) install langchain "langchain-tests==1.1.9 langchain-e2b==0.0.6" "" ;;
+    docker)
+        install docker "docker==7.2.0 testcontainers==4.16.0 pytest==9.2.0 pytest-timeout paramiko websocket-client pg8000" \
+            "@testcontainers/postgresql@12.2.4 pg"
+        ;;
     linters) install linters "flake8==7.5.0 mypy==2.5.0" "" ;;
-    *) echo "usage: $0 pinned|newest|langchain|linters..." >&2 && exit 2 ;;
+    *) echo "usage: $0 pinned|newest|langchain|docker|linters..." >&2 && exit 2 ;;
     esac
 done
