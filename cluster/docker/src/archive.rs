@@ -37,19 +37,40 @@ pub fn routes() -> Router<Arc<Gateway>> {
         .route("/containers/{name}/changes", get(changes))
 }
 
+/// Refuses a copy that needs a volume with which a running VM has kept this one from booting.
+fn check_volumes(booted: &Booted, needs: impl Fn(&str) -> bool) -> Result<()> {
+    booted.container.record.waiting_mounts.iter().find(|mount| needs(&mount.path)).map_or(Ok(()), |mount| {
+        Err(Error::conflict(format!(
+            "a running VM has the volume {}; stop it before this copy",
+            mount.volume
+        )))
+    })
+}
+
 /// The container of a request, its path from the root, and what is there.
 async fn find(gateway: Arc<Gateway>, name: &str, query: &Query) -> Result<(Booted, String, Entry)> {
     let given = query.text("path").ok_or_else(|| Error::invalid("bad parameter: path cannot be empty"))?;
     let (path, container) =
         (format!("/{}", given.trim_start_matches('/')), Container::find(&gateway, name).await?);
-    let booted = Booted::new(gateway, container).await?;
-    match Guest::new(booted.stream().await?, "0").stat(&path).await {
-        Ok(entry) => Ok((booted, path, entry)),
-        Err(error) if matches!(error.kind(), Some(FailureKind::NotFound | FailureKind::NotFolder)) => {
-            Err(Error::not_found(format!("Could not find the file {given} in container {name}")))
+    let mut booted = Booted::new(gateway, container).await?;
+    check_volumes(&booted, |mount| std::path::Path::new(&path).starts_with(mount))?;
+    let entry = match entry(&booted, &path, name).await {
+        Ok(entry) => entry,
+        Err(error) => {
+            booted = booted.again(error).await?;
+            entry(&booted, &path, name).await?
         }
-        Err(error) => Err(explain(&booted.container.vm.name, &error).into()),
-    }
+    };
+    Ok((booted, path, entry))
+}
+
+async fn entry(booted: &Booted, path: &str, container: &str) -> Result<Entry> {
+    Guest::new(booted.stream().await?, "0").stat(path).await.map_err(|error| match error.kind() {
+        Some(FailureKind::NotFound | FailureKind::NotFolder) => {
+            Error::not_found(format!("Could not find the file {path} in container {container}"))
+        }
+        _ => explain(&booted.container.vm.name, &error).into(),
+    })
 }
 
 /// The header that describes a file. Its mode has the bits of Go's `fs.FileMode`.
@@ -77,6 +98,7 @@ async fn describe(State(gateway): Shared, Path(name): Path<String>, query: Query
 
 async fn read(State(gateway): Shared, Path(name): Path<String>, query: Query) -> Result<Response> {
     let (booted, path, entry) = find(gateway, &name, &query).await?;
+    check_volumes(&booted, |mount| std::path::Path::new(mount).starts_with(&path))?;
     let response = send(booted, Request::Send { path: path.into(), follows: false }.to_args()).await?;
     Ok((stat(&entry), response).into_response())
 }

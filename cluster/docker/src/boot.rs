@@ -7,6 +7,7 @@ use std::time::Duration;
 use blixard_api::client::Stream;
 use blixard_cli_base::remote::{exec, rescue};
 use blixard_workflow::exit::ended;
+use blixard_workflow::wait::DONE_TIME;
 use tokio::sync::Mutex;
 
 use crate::container::{Container, State};
@@ -15,6 +16,8 @@ use crate::gateway::Gateway;
 use crate::memory::Boot;
 
 const LINGER_TIME: Duration = Duration::from_secs(3);
+/// How long after init has ended its programs the VM may still count as running.
+const END_TIME: Duration = Duration::from_secs(5);
 
 /// A container whose guest runs while this exists.
 pub struct Booted {
@@ -43,13 +46,24 @@ impl Booted {
                 *container = Container::find(gateway, &container.id).await?;
             }
             if ended(&container.vm) {
-                let prepared = container.prepare_for_files(gateway).await?;
-                state.start = Some(prepared.vm.start + 1);
-                rescue::boot(&gateway.context, &prepared.vm).await?;
+                *container = container.prepare_for_files(gateway).await?;
+                state.start = Some(container.vm.start + 1);
+                rescue::boot(&gateway.context, &container.vm).await?;
             }
             Ok(booted)
         });
         booting.await.map_err(|error| Error::internal(error.to_string()))?
+    }
+
+    /// After a failure: boots the VM again if the end of its workload has interrupted the work.
+    pub async fn again(&self, error: Error) -> Result<Self> {
+        let vm = self.container.at(&self.gateway);
+        let is_final = self.container.vm.rescue || [400, 403, 404].contains(&error.status.as_u16());
+        if is_final || vm.wait(&["stopping", "stopped", "failed"], Some(END_TIME)).await.is_err() {
+            return Err(error);
+        }
+        let view = vm.wait(&["stopped", "failed"], Some(DONE_TIME)).await.map_err(|_| error)?;
+        Self::new(Arc::clone(&self.gateway), view.into()).await
     }
 
     /// Opens a stream to init.

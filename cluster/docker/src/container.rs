@@ -1,6 +1,7 @@
 //! A VM as a container: how clients name it, and what they see of its state.
 
-use blixard_api::attachments::Mount;
+use axum::http::StatusCode;
+use blixard_api::attachments::{Mount, Tmpfs};
 use blixard_api::endpoint;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{Desired, Phase, Stdio, VmView};
@@ -149,26 +150,55 @@ impl Container {
         self.vm.attachments.mounts.iter().chain(&self.record.waiting_mounts)
     }
 
-    /// Gives it the volumes that wait for its first boot.
-    pub async fn with_volumes(self, gateway: &Gateway) -> Result<Self> {
-        if self.record.waiting_mounts.is_empty() {
+    /// The folders in memory that its workload gets.
+    pub fn tmpfs(&self) -> &[Tmpfs] {
+        self.record.tmpfs.as_ref().unwrap_or(&self.vm.attachments.tmpfs)
+    }
+
+    /// Gives it the mounts that wait for its start.
+    pub async fn with_mounts(self, gateway: &Gateway) -> Result<Self> {
+        if self.record.waiting_mounts.is_empty() && self.record.tmpfs.is_none() {
             return Ok(self);
         }
-        let mut patch = Record { waiting_mounts: Vec::new(), ..self.record.clone() }.patch();
-        // The constraint has only brought the VM to the node of its volumes.
-        let spec = json!({ "placement": { "constraints": null } });
-        join(&mut patch, json!({ "spec": spec, "attachments": { "mounts": self.record.waiting_mounts } }));
+        self.mount(gateway, Record { tmpfs: None, ..self.record.clone() }, self.tmpfs()).await
+    }
+
+    /// Gives it the volumes that wait, and these folders in memory.
+    async fn mount(&self, gateway: &Gateway, mut record: Record, tmpfs: &[Tmpfs]) -> Result<Self> {
+        let mut patch = json!({ "attachments": { "tmpfs": tmpfs } });
+        let mounts = std::mem::take(&mut record.waiting_mounts);
+        if !mounts.is_empty() {
+            // The constraint has only brought the VM to the node of its volumes.
+            let spec = json!({ "placement": { "constraints": null } });
+            join(&mut patch, json!({ "spec": spec, "attachments": { "mounts": mounts } }));
+        }
+        join(&mut patch, record.patch());
         self.patch(gateway, &patch).await
     }
 
     /// Prepares a stopped VM for a boot without its workload. Clients must still see its last run afterwards.
     pub async fn prepare_for_files(&self, gateway: &Gateway) -> Result<Self> {
-        let now = self.clone().with_volumes(gateway).await?;
-        if now.vm.rescue || now.vm.is_unstarted() {
-            return Ok(now);
+        let mut record = Record { id: Some(self.vm.id), last_run: self.run(), ..self.record.clone() };
+        let waiting = &self.record.waiting_mounts;
+        if !record.is_own || record.last_run.is_some() || (waiting.is_empty() && self.tmpfs().is_empty()) {
+            let is_known = self.vm.rescue || self.vm.is_unstarted();
+            return if is_known { Ok(self.clone()) } else { self.patch(gateway, &record.patch()).await };
         }
-        let record = Record { id: Some(now.vm.id), last_run: now.run(), ..now.record.clone() };
-        now.patch(gateway, &record.patch()).await
+        // A tmpfs takes the mode of a folder that an earlier boot has made for it.
+        record.tmpfs = Some(self.tmpfs().to_vec());
+        match self.mount(gateway, record.clone(), &[]).await {
+            // Compose copies secrets into a replacement while the old container has the volumes. Read-only
+            // folders take their places, so that no file lands where a volume would hide it.
+            Err(error) if error.status == StatusCode::CONFLICT => {
+                let stand_in =
+                    |it: &Mount| Tmpfs { path: it.path.clone(), read_only: true, ..Tmpfs::default() };
+                let mut patch =
+                    json!({ "attachments": { "tmpfs": Vec::from_iter(waiting.iter().map(stand_in)) } });
+                join(&mut patch, record.patch());
+                self.patch(gateway, &patch).await
+            }
+            other => other,
+        }
     }
 }
 

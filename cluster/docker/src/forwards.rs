@@ -3,14 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use blixard_api::VmId;
 use blixard_api::attachments::{Port, Protocol};
+use blixard_api::client::{ClientError, DEFAULT_HOST};
 use blixard_api::vm::VmView;
+use blixard_api::{VmId, endpoint};
 use blixard_cli_base::remote::context::Context;
 use blixard_cli_base::remote::forward::{Address, listen, serve};
-use blixard_workflow::error::Error as WorkError;
+use blixard_cli_base::remote::shares::agent_socket;
+use blixard_workflow::error::{Error as WorkError, unless};
 use blixard_workflow::exit::ended;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -21,7 +25,10 @@ use crate::error::{Error, Result};
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub struct Forwards(Mutex<BTreeMap<VmId, Forward>>);
+pub struct Forwards {
+    is_on: AtomicBool,
+    all: Mutex<BTreeMap<VmId, Forward>>,
+}
 
 struct Forward {
     ports: Vec<Port>,
@@ -38,11 +45,25 @@ pub fn overlap(one: &Port, other: &Port) -> bool {
 }
 
 impl Forwards {
+    /// A node has the ports already, and refuses to publish one at which a program of its host listens.
+    pub async fn enable_unless_on_node(&self, context: &Context) -> Result<(), ClientError> {
+        let asked = unless(403, context.client.call(endpoint::ListShares.at([&context.project])).await)?;
+        let own = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        // A container on a node has its boot id, but neither its folder nor its ports.
+        let has_folder = Path::new(DEFAULT_HOST.trim_prefix("unix://")).parent().is_some_and(Path::exists);
+        let is_node = has_folder && asked.is_some_and(|node| node.boot_id == own.trim());
+        self.is_on.store(!is_node && agent_socket(context).is_none(), Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Listens at the ports of a VM, until it has ended.
     pub async fn open(&self, context: &Context, vm: &VmView) -> Result<()> {
+        if !self.is_on.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let ports =
             Vec::from_iter(vm.attachments.ports.iter().filter(|it| it.protocol == Protocol::Tcp).cloned());
-        let mut all = self.0.lock().await;
+        let mut all = self.all.lock().await;
         // The cluster has given the ports to this VM, so their last owner has stopped.
         let is_stale = |id: &VmId, old: &mut Forward| {
             let meets = |port| old.ports.iter().any(|its| overlap(its, port));
@@ -78,7 +99,7 @@ impl Forwards {
 
     /// Returns when the ports of a VM are free.
     pub async fn close(&self, vm: VmId) {
-        if let Some(old) = self.0.lock().await.remove(&vm) {
+        if let Some(old) = self.all.lock().await.remove(&vm) {
             old.end().await;
         }
     }

@@ -7,7 +7,6 @@ use blixard_api::client::Client;
 use blixard_api::{ProjectName, ProjectStr, VmId};
 use blixard_cli_base::output::{Format, Output};
 use blixard_cli_base::remote::context::Context;
-use blixard_cli_base::remote::shares::agent_socket;
 use tokio::sync::broadcast;
 
 use crate::forwards::Forwards;
@@ -78,11 +77,6 @@ impl Gateway {
 
     pub fn project(&self) -> &ProjectStr {
         &self.context.project
-    }
-
-    /// Whether clients look for published ports on a computer that is no node.
-    pub fn forwards_ports(&self) -> bool {
-        !self.is_for_guest() && agent_socket(&self.context).is_none()
     }
 
     /// Whether files, variables and credentials of this computer are closed to the caller.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_api::VmId;
-use blixard_api::attachments::{Mount, Port};
+use blixard_api::attachments::{Mount, Port, Tmpfs};
 use blixard_api::vm::VmView;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -40,6 +40,9 @@ pub struct Record {
     /// The volumes that it gets at its first boot, because a running VM had one of them at its creation.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub waiting_mounts: Vec<Mount>,
+    /// Its folders in memory, while boots for files have others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tmpfs: Option<Vec<Tmpfs>>,
     /// The volumes that were created for it without a name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub anonymous: Vec<String>,

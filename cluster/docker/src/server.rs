@@ -58,6 +58,10 @@ fn routes() -> Router<Arc<Gateway>> {
 
 async fn unknown(uri: Uri) -> Error {
     match uri.path().split('/').nth(1).filter(|name| NOT_SERVED.contains(name)) {
+        // Clients take this status for an engine that is in no swarm.
+        Some("swarm") if uri.path() != "/swarm/init" && uri.path() != "/swarm/join" => {
+            Error::new(StatusCode::SERVICE_UNAVAILABLE, "This node is not part of a swarm")
+        }
         Some(name) => Error::not_served(format!("Blixard does not serve /{name} of Docker's API")),
         None => Error::not_found("page not found"),
     }
@@ -77,8 +81,8 @@ impl Server {
     pub async fn resume(&self) -> Result<(), ClientError> {
         let gateway = &self.gateway;
         let all = gateway.client().call(endpoint::ListVms.at([gateway.project()])).await?.items;
-        let is_forwarded =
-            |it: &Container| it.record.is_own && it.state().is_running() && gateway.forwards_ports();
+        gateway.forwards.enable_unless_on_node(&gateway.context).await?;
+        let is_forwarded = |it: &Container| it.record.is_own && it.state().is_running();
         for container in all.into_iter().map(Container::from).filter(is_forwarded) {
             if let Err(error) = gateway.forwards.open(&gateway.context, &container.vm).await {
                 gateway.context.output.note(&format!("{}: {}", container.vm.name, error.message));

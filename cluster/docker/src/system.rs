@@ -8,7 +8,6 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use blixard_api::client::now_ms;
 use blixard_api::{endpoint, moment};
-use blixard_workflow::error::unless;
 use serde_json::{Value, json};
 
 use crate::container::{Container, State as Of};
@@ -29,6 +28,8 @@ pub fn routes() -> Router<Arc<Gateway>> {
         .route("/version", get(version))
         .route("/info", get(info))
         .route("/system/df", get(disk_use))
+        // `docker inspect` asks for each kind of object, and goes on only after 404.
+        .route("/plugins/{name}/json", get(async || Error::not_found("there are no plugins")))
         .route("/auth", post(login))
 }
 
@@ -60,13 +61,6 @@ async fn info(State(gateway): Shared) -> Result<Json<Value>> {
     let all = Container::all(&gateway).await?;
     let count = |states: &[Of]| all.iter().filter(|it| states.contains(&it.state())).count();
     let (running, paused) = (count(&[Of::Running, Of::Restarting]), count(&[Of::Paused]));
-    // A refusal would be in the audit log, and a guest never has this right.
-    let nodes = if gateway.is_for_guest() {
-        None
-    } else {
-        unless(403, client.call(endpoint::ListNodes.at([])).await)?
-    };
-    let rooms = || nodes.iter().flat_map(|nodes| &nodes.items).filter_map(|node| node.room.as_ref());
     Ok(Json(json!({
         "ID": ids::digest(&format!("{} {project}", node.node)),
         "Name": node.node,
@@ -74,8 +68,6 @@ async fn info(State(gateway): Shared) -> Result<Json<Value>> {
         "ServerVersion": ENGINE,
         "OperatingSystem": "Blixard", "OSType": "linux", "Architecture": "x86_64",
         "SystemTime": moment::show(now_ms()),
-        "NCPU": rooms().map(|room| room.cpu_milli / 1000).max(),
-        "MemTotal": rooms().map(|room| room.memory_mib << 20).max(),
         "Containers": all.len(), "ContainersRunning": running, "ContainersPaused": paused,
         "ContainersStopped": all.len() - running - paused,
         "Images": images.len(),

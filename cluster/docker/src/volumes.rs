@@ -177,7 +177,8 @@ async fn create(
         Some(name) => Wanted { name, labels, ..Wanted::default() },
         None => Wanted::anonymous(labels)?,
     };
-    check_driver(&mut fields, "Driver")?;
+    // As in Docker, a driver that does not exist is not found.
+    check_driver(&mut fields, "Driver").map_err(|error| Error::not_found(error.message))?;
     let mut options = fields.part("DriverOpts")?;
     let size = options.text("size")?.map(|size| parse_mib(&size)).transpose();
     (wanted.size_mib, wanted.storage) =

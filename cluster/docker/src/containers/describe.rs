@@ -66,12 +66,15 @@ impl Surroundings {
                 .into_iter()
                 .find(|it| it.network == nic.network)
                 .and_then(|it| it.mac);
+            let links =
+                Vec::from_iter(vm.attachments.links.iter().map(|(alias, to)| format!("{to}:{alias}")));
             let endpoint = json!({
                 "EndpointID": ids::digest(&format!("{} {id}", container.id)), "NetworkID": id,
                 "IPAddress": v4.0, "Gateway": v4.1, "IPPrefixLen": v4.2,
                 "GlobalIPv6Address": v6.0, "IPv6Gateway": v6.1, "GlobalIPv6PrefixLen": v6.2,
                 "MacAddress": mac.map(|mac| mac.to_string()).unwrap_or_default(),
-                "Aliases": nic.aliases, "Links": null,
+                "Aliases": (!nic.aliases.is_empty()).then_some(&nic.aliases), "DriverOpts": null,
+                "Links": (!links.is_empty()).then_some(links),
                 "IPAMConfig": fixed.map(|address| json!({ "IPv4Address": address })),
             });
             all.insert(compose::network_name(&nic.network, &vm.spec.labels), endpoint);
@@ -152,6 +155,7 @@ pub fn mounts(container: &Container) -> Vec<Value> {
             json!({ "Type": kind, "Destination": path, "RW": !read_only, "Mode": mode, "Propagation": "" });
         let more = match kind {
             "volume" => json!({ "Name": source, "Source": "", "Driver": "local" }),
+            "bind" => json!({ "Source": source, "Propagation": "rprivate" }),
             _ => json!({ "Source": source }),
         };
         blixard_api::update::merge(&mut mount, more);
@@ -166,7 +170,8 @@ pub fn mounts(container: &Container) -> Vec<Value> {
     all.docker_sockets.iter().for_each(|it| add("bind", SOCKET, &it.path, it.read_only));
     // Docker lists only those of `Mounts`.
     let of_tmpfs = container.record.host.get("Tmpfs");
-    let listed = all.tmpfs.iter().filter(|it| of_tmpfs.is_none_or(|paths| paths.get(&it.path).is_none()));
+    let listed =
+        container.tmpfs().iter().filter(|it| of_tmpfs.is_none_or(|paths| paths.get(&it.path).is_none()));
     listed.for_each(|it| add("tmpfs", "", &it.path, it.read_only));
     shown
 }

@@ -77,6 +77,7 @@ fn config(container: &Container, image: &ImageConfig) -> Value {
     let (entrypoint, arguments) = describe::command(container, image);
     let inherited = image.env.iter().filter(|(name, _)| !spec.process.unset_env.contains(*name));
     let env = BTreeMap::from_iter(inherited.chain(&spec.env));
+    let variables = env.iter().map(|(name, value)| format!("{name}={value}"));
     let set = |keys: Vec<String>| {
         (!keys.is_empty()).then(|| Map::from_iter(keys.into_iter().map(|it| (it, json!({})))))
     };
@@ -92,7 +93,7 @@ fn config(container: &Container, image: &ImageConfig) -> Value {
         "AttachStdin": record.attach_stdin, "AttachStdout": record.attach_stdout, "AttachStderr": record.attach_stderr,
         "Tty": container.has_terminal(), "StdinOnce": record.stdin_once,
         "OpenStdin": spec.process.stdin_open || spec.stdio == blixard_api::vm::Stdio::Console,
-        "Env": Vec::from_iter(env.iter().map(|(name, value)| format!("{name}={value}"))),
+        "Env": Vec::from_iter(variables.chain(spec.process.unset_env.iter().cloned())),
         "Entrypoint": (!entrypoint.is_empty()).then_some(entrypoint),
         "Cmd": (!arguments.is_empty()).then_some(arguments),
         "Image": spec.image, "Labels": container.labels(), "OnBuild": null,

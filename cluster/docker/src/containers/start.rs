@@ -62,9 +62,7 @@ pub async fn restart(State(gateway): Shared, Path(name): Path<String>, query: Qu
     if grace > LONG_GRACE {
         container.at(&gateway).wait_for_shutdown(grace).await?;
     }
-    if gateway.forwards_ports() {
-        gateway.forwards.open(&gateway.context, &vm).await?;
-    }
+    gateway.forwards.open(&gateway.context, &vm).await?;
     until_started(&gateway, &container, None).await
 }
 
@@ -117,14 +115,12 @@ async fn attempt(gateway: &Gateway, mut container: Container, stdio: Stdio) -> R
         rescue::stop(&gateway.context, &container.vm).await?;
         container = Container::find(gateway, &container.id).await?;
     }
-    let mut container = container.with_volumes(gateway).await?;
+    let mut container = container.with_mounts(gateway).await?;
     let patch = changes(&container, stdio);
     if patch != json!({}) {
         container = container.patch(gateway, &patch).await?;
     }
-    if gateway.forwards_ports() {
-        gateway.forwards.open(&gateway.context, &container.vm).await?;
-    }
+    gateway.forwards.open(&gateway.context, &container.vm).await?;
     // Another start may have taken its ports since.
     let request = endpoint::StartVm.at((gateway.project(), &container.key));
     Ok(gateway.client().call(request.if_generation(Some(container.vm.generation))).await?)

@@ -176,7 +176,11 @@ async fn finish(images: &[ImageView], pipe: &Pipe, is_quiet: bool) {
 
 /// Deletes the caches that no build uses.
 pub async fn prune(State(gateway): Shared, query: Query) -> Result<Json<Value>> {
-    query.filters("")?;
+    let filters = query.filters("label label! until")?;
+    // `docker system prune` passes its filters on. Caches have no labels, and their last use is unknown.
+    if filters.until_ms()?.is_some() || !filters.allows_labels(&Default::default()) {
+        return Ok(Json(json!({ "CachesDeleted": [], "SpaceReclaimed": 0 })));
+    }
     if query.number::<u64>("keep-storage")?.is_some_and(|bytes| bytes > 0) {
         return Err(Error::invalid("keep-storage is not possible: Blixard deletes whole caches"));
     }
