@@ -133,6 +133,7 @@ for group in "$@"; do
         program openssl openssl
         program strace strace
         program curl curl
+        program docker docker-cli
         program docker-registry docker-registry
         program haproxy haproxy
         program nbdcopy libnbd-bin

@@ -15,7 +15,7 @@ paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 
 paired+=" selinux rpm api backups ceph-pool compose-files registry passthrough uplinks file-system"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="slow simulation lab data crowd first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" php-application disaster standby-postgres ceph-manual ceph-lab ceph-rig cargo docker mesh-13 mesh-12 operations"
+alone+=" php-application disaster standby-postgres ceph-manual ceph-lab ceph-rig cargo docker docker-clients mesh-13 mesh-12 operations"
 alone+=" maintenance-lab maintenance-rig witness"
 
 # expand NAME...: prints the suites that these names stand for.
@@ -326,7 +326,16 @@ suite_docker() {
     set -- "$programs/blixard-lab" --timeout 3600 --programs "$installed" --share "$work:/opt/work"
     "$@" --stage bare -- bash /opt/source/tests/docker/record.sh docker /opt/work
     "$@" -- bash /opt/source/tests/docker/record.sh blixard /opt/work
+    "$@" -- bash /opt/source/tests/docker/record.sh gateway /opt/work
+    "$@" -- bash /opt/source/tests/docker/remote.sh /opt/work
     python3 tests/docker/compare.py "$work"
+}
+
+suite_docker_clients() {
+    sh tests/docker-clients/prepare.sh "$work"
+    in_lab -- sh tests/docker-clients/run.sh testcontainers
+    in_lab -- sh tests/docker-clients/run.sh docker-py -k 'not build'
+    in_lab -- sh tests/docker-clients/run.sh docker-py -k build
 }
 
 suite_operations() {

@@ -1,6 +1,6 @@
-"""Compares what record.sh has observed on both engines with the list of known differences.
+"""Compares what record.sh has observed on each engine with the list of known differences.
 
-usage: compare.py FOLDER
+usage: compare.py FOLDER [ENGINE]
 """
 
 import re
@@ -11,6 +11,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 PAGE = "docs/reference/coming-from-docker.md"
 ABSENT = "absent"
+ENGINES = ("blixard", "gateway")
 
 
 def observations(path: Path) -> dict[str, str]:
@@ -24,14 +25,15 @@ def observations(path: Path) -> dict[str, str]:
     return found
 
 
-def known_differences() -> Iterator[tuple[str, tuple[str, ...]]]:
+def known_differences(engine: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yields the row of the page, and the patterns for the key and for both values."""
-    row = ""
+    row, only = "", ""
     for line in (HERE / "differences.txt").read_text().splitlines():
         if line.startswith(" "):
-            yield row, tuple(part.strip() for part in line.split(" ¦"))
+            if only in ("", engine):
+                yield row, tuple(part.strip() for part in line.split(" ¦"))
         elif line and not line.startswith("#"):
-            row = line
+            row, _, only = line.partition(" ¦ ")
 
 
 def fits(patterns: tuple[str, ...], texts: tuple[str, ...]) -> bool:
@@ -39,11 +41,11 @@ def fits(patterns: tuple[str, ...], texts: tuple[str, ...]) -> bool:
     return all(pattern == text or re.fullmatch(pattern, text) for pattern, text in pairs)
 
 
-def main(folder: Path) -> bool:
-    docker, blixard = (observations(folder / f"{engine}.txt") for engine in ("docker", "blixard"))
+def has_problems(folder: Path, engine: str) -> bool:
+    docker, blixard = (observations(folder / f"{name}.txt") for name in ("docker", engine))
     compared = [(key, docker.get(key, ABSENT), blixard.get(key, ABSENT)) for key in docker | blixard]
     differences = [found for found in compared if found[1] != found[2]]
-    known = list(known_differences())
+    known = list(known_differences(engine))
     rows = re.findall(r"^\| (.*?) \|", (HERE / "../.." / PAGE).read_text(), re.MULTILINE)
 
     problems = [f"{PAGE} has no row: {row}" for row in dict(known) if row not in rows]
@@ -53,9 +55,9 @@ def main(folder: Path) -> bool:
     for _, patterns in known:
         if not any(fits(patterns, found) for found in differences):
             problems.append("no longer occurs: " + " ¦ ".join(patterns))
-    summary = f"{len(compared)} observations, {len(differences)} differences, {len(problems)} problems"
+    summary = f"{engine}: {len(compared)} observations, {len(differences)} differences, {len(problems)} problems"
     print(*problems, summary, sep="\n")
     return bool(problems)
 
 
-sys.exit(main(Path(sys.argv[1])))
+sys.exit(any([has_problems(Path(sys.argv[1]), engine) for engine in sys.argv[2:] or ENGINES]))

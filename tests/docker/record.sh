@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Runs the scenarios on a disposable host of the lab, and writes what they observe to FOLDER/ENGINE.txt.
-#   record.sh docker|blixard FOLDER [SCENARIO...]
+#   record.sh docker|gateway|blixard FOLDER [SCENARIO...]
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 engine=$1 work=$2 folder=/tmp
 shift 2
+client=${engine/gateway/docker}
 [ "$(cat /run/systemd/container)" = blixard-lab ] || { echo "this script is only for hosts of the lab" >&2; exit 2; }
 . "$here/../commands.sh"
 . "$here/../debian-packages.sh"
@@ -19,7 +20,20 @@ start_docker() {
     docker compose version
 }
 
-# Both engines import the same archive. It has files and owners for the first filling of volumes.
+start_gateway() {
+    for package in docker-cli docker-compose; do
+        dpkg-deb --fsys-tarfile "$work"/var/cache/apt/archives/"$package"_*.deb | tar -C / -x --keep-directory-symlink
+    done
+    export DOCKER_HOST=unix:///run/gateway.sock
+    blixard docker serve --socket /run/gateway.sock &
+    trap 'kill $gateway' EXIT
+    gateway=$!
+    # Steps wait for their own jobs.
+    disown
+    soon 60 docker version
+}
+
+# All engines import the same archive. It has files and owners for the first filling of volumes.
 import_image() {
     mkdir /tmp/image
     tar -C /tmp/image -xf /opt/images/busybox.tar
@@ -35,29 +49,29 @@ import_image() {
         chmod 2750 srv/seeded
     )
     tar -C /tmp/image --numeric-owner -cf /tmp/image.tar .
-    case $engine in
+    case $client in
     docker) try docker import /tmp/image.tar probe ;;
     blixard) try blixard image import /tmp/image.tar --name probe ;;
     esac
 }
 
-compose() { timeout --foreground -k 30 600 "$engine" compose "$@"; }
+compose() { timeout --foreground -k 30 600 "$client" compose "$@"; }
 # Docker's default capabilities without MKNOD, which a host of the lab lacks. Docker cannot drop it by name.
 usual=(AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE NET_RAW SET{FCAP,GID,PCAP,UID} SYS_CHROOT)
 run() {
-    [ "$engine" = blixard ] || set -- --cap-drop ALL "${usual[@]/#/--cap-add=}" "$@"
-    timeout --foreground -k 30 600 "$engine" run --pull never "$@"
+    [ "$engine" != docker ] || set -- --cap-drop ALL "${usual[@]/#/--cap-add=}" "$@"
+    timeout --foreground -k 30 600 "$client" run --pull never "$@"
 }
 write_base() {
     printf 'services:\n  base:\n    image: probe\n    pull_policy: never\n' >base.yaml
-    [ "$engine" = blixard ] || printf '    %s\n' 'cap_drop: [ALL]' cap_add: "${usual[@]/#/- }" >>base.yaml
+    [ "$engine" != docker ] || printf '    %s\n' 'cap_drop: [ALL]' cap_add: "${usual[@]/#/- }" >>base.yaml
 }
 
 # note KEY: records standard input as one value.
 note() { printf '%s %s\t%s\n' "$scenario" "$1" "$(paste -sd '~')" >>"$work/$engine.txt"; }
 
 # ends STEP CODE COMMAND...: records the exit code. Docker must have this CODE, because a step that fails on
-# both engines would compare nothing.
+# all engines would compare nothing.
 ends() {
     local name=$1 expected=$2 code=0
     shift 2
@@ -66,7 +80,7 @@ ends() {
     echo $code | note "$name code"
     [ $code != "$expected" ] || return 0
     cat /tmp/out /tmp/err
-    [ "$engine" = blixard ] || { echo "Docker has ended with $code instead of $expected"; exit 1; }
+    [ "$engine" != docker ] || { echo "Docker has ended with $code instead of $expected"; exit 1; }
 }
 # The next functions have the same arguments. This one also records the output, without the sequence with
 # which Docker clears a line.
@@ -89,7 +103,7 @@ states() {
 }
 
 umask 022
-[ "$engine" = blixard ] || start_docker
+[ "$engine" = blixard ] || "start_$engine"
 import_image
 : >"$work/$engine.txt"
 [ $# -gt 0 ] || set -- "$here"/*/

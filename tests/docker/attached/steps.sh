@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # record.sh sets `engine`
+# shellcheck shell=bash disable=SC2154 # record.sh sets `client`
 # `compose up` in the foreground. The service `test` ends with 0 at first, and with 1 more in each later run.
 hears first 0 compose up --no-deps test
 hears again 0 compose up --no-deps test
@@ -9,7 +9,7 @@ hears exit-code-again 1 compose up --exit-code-from test
 states aborted
 hears failure 2 compose up --abort-on-container-exit --no-attach db
 interrupt() {
-    timeout --foreground 600 "$engine" compose up db &
+    timeout --foreground 600 "$client" compose up db &
     soon 300 grep -q 'says db' /tmp/out >&2
     sleep 5
     kill -INT $!

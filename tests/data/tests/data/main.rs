@@ -15,6 +15,7 @@ mod costs;
 mod crowd;
 mod density;
 mod disks;
+mod docker;
 mod exchanges;
 mod folders;
 mod from_nix;
@@ -80,6 +81,7 @@ const ALL: &[&[Case]] = &[
     crowd::ALL,
     density::ALL,
     disks::ALL,
+    docker::ALL,
     exchanges::ALL,
     folders::ALL,
     from_nix::ALL,

@@ -17,7 +17,7 @@ use libtest_mimic::Trial;
 
 pub use cluster::{CEPH_SCRIPTS, Cluster};
 use patience::Patience;
-pub use user::{User, host_in};
+pub use user::{Process, User, host_in};
 
 /// The limit for a command or a wait, on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(60);
