@@ -1,0 +1,37 @@
+//! Requests to the node and streams to guests that several commands need.
+
+pub mod builds;
+pub mod choice;
+pub mod commit;
+pub mod console;
+pub mod context;
+pub mod copies;
+pub mod delivery;
+pub mod download;
+pub mod exec;
+pub mod folders;
+pub mod forks;
+pub mod forward;
+pub mod guest;
+pub mod images;
+pub mod inactive;
+pub mod job_runs;
+pub mod kernels;
+pub mod kill;
+pub mod lifecycle;
+pub mod links;
+pub mod local_mounts;
+pub mod mesh;
+pub mod moves;
+pub mod node_removal;
+pub mod offers;
+pub mod own_streams;
+pub mod poll;
+pub mod pull;
+pub mod pump;
+pub mod rescue;
+pub mod saved;
+pub mod shares;
+pub mod transfer;
+pub mod volumes;
+pub mod workload;
