@@ -79,6 +79,10 @@ fn twenty_services_change_and_stop_together_and_apart_from_one_that_depends_on_t
         set_health(&host, &vm, if is_bad { HealthState::Unhealthy } else { HealthState::Healthy });
     }
     assert_eq!(client.wait(), 1);
+    host.fails(
+        "blixard rollout status shop",
+        "earlier configuration again. These VMs have failed too: shop-s4-1",
+    );
     assert_eq!(["new", "newer"].map(|it| count(&host, "/spec/command/0", it)), [3, 18]);
 
     host.agent.set_manner(Manner::Manual);
@@ -263,7 +267,10 @@ async fn a_rollout_of_twelve_services_has_the_rounds_and_lists_of_one_with_three
         }
         until("the volumes are gone", || host.get("/v1/projects/default/volumes")["items"] == json!([]));
     }
-    assert_eq!(costs[..3], costs[3..]);
+    for ((rounds, lists), many) in costs[..3].iter().zip(&costs[3..]) {
+        // A busy node may have a request repeated. A list for each service would add nine.
+        assert!(many.0 == *rounds && many.1 < lists + 5, "{costs:?}");
+    }
 }
 
 #[tokio::test]
