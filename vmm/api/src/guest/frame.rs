@@ -62,7 +62,7 @@ pub enum Frame {
     /// Both directions: a message in JSON about processes that outlive their connection (see
     /// [`super::processes`]).
     Process(Vec<u8>),
-    /// Host → guest, first: wait for a client of a [`DockerSocket`](super::stack::DockerSocket). Guest → host:
+    /// Host → guest, first: await a client of a [`DockerSocket`](super::stack::DockerSocket). Guest → host:
     /// it has come. [`Self::Stdout`] then has what it sends, and [`Self::Stdin`] what it gets. An empty
     /// payload ends that direction.
     Accept,
