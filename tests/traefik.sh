@@ -16,7 +16,7 @@ cp "$(command -v pebble)" "$folder/pebble/"
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 -subj /CN=pebble \
     -addext subjectAltName=IP:10.77.0.1 -keyout "$folder/pebble/key.pem" -out "$folder/pebble/cert.pem" 2>/dev/null
 tar -C "$work/root" -xf "$folder/busybox.tar"
-cp "$work/tools/bin/traefik" "$work/root/bin/"
+strip -o "$work/root/bin/traefik" "$work/tools/bin/traefik"
 ldd "$work/root/bin/traefik" | grep -oE '\s/\S+' | xargs -n 1 | tar -h --hard-dereference -cT - 2>/dev/null |
     tar -C "$work/root" -x --keep-directory-symlink
 cp "$folder/pebble/cert.pem" "$work/root/pebble.pem"
