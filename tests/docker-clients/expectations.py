@@ -25,7 +25,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # The limits of the tests are for containers, and a guest of the lab needs seconds to boot.
         item.add_marker(pytest.mark.timeout(600), append=False)
         if name(item) in failures:
-            item.add_marker(pytest.mark.xfail(reason=failures[name(item)], strict=True))
+            reason = failures[name(item)]
+            item.add_marker(pytest.mark.xfail(reason=reason, strict=not reason.startswith("race")))
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

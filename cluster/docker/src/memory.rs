@@ -94,7 +94,9 @@ impl Exec {
     fn bytes(&self) -> usize {
         let Command { args, env, cwd, user, .. } = &self.command;
         let words = args.iter().chain(env.keys()).chain(env.values()).chain([cwd, user]);
-        RECORD_BYTES + self.detach_keys.len() + words.map(|word| size_of::<String>() + word.len()).sum::<usize>()
+        RECORD_BYTES
+            + self.detach_keys.len()
+            + words.map(|word| size_of::<String>() + word.len()).sum::<usize>()
     }
 }
 

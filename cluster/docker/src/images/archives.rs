@@ -153,9 +153,15 @@ pub async fn commit(
         let (author, message) = (query.text("author"), query.text("comment"));
         let no_pause = query.text("pause").is_some() && !query.flag("pause");
         let wanted = Wanted { changes: &changes, author, message, no_pause };
-        let commit = Commit::prepare(&gateway.context, &container.vm, wanted).await?;
-        let _booted = Booted::new(Arc::clone(&gateway), container).await?;
-        Ok(commit.import(&gateway.context, gateway.project(), &name).await?)
+        let import = async |booted: &Booted| -> Result<_> {
+            let commit = Commit::prepare(&gateway.context, &booted.container.vm, wanted).await?;
+            Ok(commit.import(&gateway.context, gateway.project(), &name).await?)
+        };
+        let booted = Booted::new(Arc::clone(&gateway), container).await?;
+        match import(&booted).await {
+            Err(error) => import(&booted.again(error).await?).await,
+            done => done,
+        }
     });
     Ok((StatusCode::CREATED, Json(json!({ "Id": id(&image.await?) }))).into_response())
 }

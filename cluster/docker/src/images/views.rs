@@ -79,7 +79,9 @@ pub fn details(image: &Image) -> Value {
 /// An image has one layer, and no record of its steps.
 pub fn history(image: &Image) -> Value {
     let (created, size) = (image.first.created_at_ms / 1000, image.first.size_bytes);
-    json!([{ "Id": image.id, "Created": created, "CreatedBy": "", "Tags": image.tags(), "Size": size, "Comment": "" }])
+    json!([{
+        "Id": image.id, "Created": created, "CreatedBy": "", "Tags": image.tags(), "Size": size, "Comment": "",
+    }])
 }
 
 fn config(config: &ImageConfig) -> Value {

@@ -73,6 +73,7 @@ fn document(container: &Container, now: Option<&(u64, VmStats)>, before: Option<
     };
     let io = used.into_iter().flat_map(|it| [disk("read", it.read_bytes), disk("write", it.written_bytes)]);
     let nic = used.and_then(|it| it.received_bytes.zip(it.sent_bytes));
+    let networks = |(rx, tx)| json!({ "eth0": { "rx_bytes": rx, "tx_bytes": tx } });
     let memory =
         |it: &VmStats| json!({ "usage": it.memory_used_bytes, "limit": it.memory_limit_bytes, "stats": {} });
     json!({
@@ -81,7 +82,7 @@ fn document(container: &Container, now: Option<&(u64, VmStats)>, before: Option<
         "cpu_stats": processor(used), "precpu_stats": processor(old),
         "memory_stats": used.map_or_else(|| json!({}), memory),
         "blkio_stats": { "io_service_bytes_recursive": io.flatten().collect::<Vec<_>>() },
-        "networks": nic.map_or_else(|| json!({}), |(rx, tx)| json!({ "eth0": { "rx_bytes": rx, "tx_bytes": tx } })),
+        "networks": nic.map_or_else(|| json!({}), networks),
     })
 }
 

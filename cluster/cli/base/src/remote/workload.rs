@@ -47,6 +47,7 @@ pub struct Follower {
     shown: (u64, u64),
     /// Bytes that were shown of both, since the newest start of the VM.
     since_start: u64,
+    has_secrets: bool,
     /// Output came from a record that has masks.
     pub is_masked: bool,
 }
@@ -85,8 +86,9 @@ impl Follower {
             if self.start.replace(view.start) != Some(view.start) {
                 self.since_start = 0;
             }
+            self.has_secrets = !view.secrets.is_empty();
             if ended(&view) {
-                let is_recorded = self.rest(vm, self.shown, !view.secrets.is_empty(), viewer).await?;
+                let is_recorded = self.rest(vm, self.shown, viewer).await?;
                 return Ok(if is_recorded { End::Recorded } else { End::Unrecorded });
             }
             let stream = match vm.client.exec(vm.project, vm.name).await {
@@ -115,9 +117,8 @@ impl Follower {
 
     /// Says so if the record has masks. For a caller that has shown the whole log itself.
     pub async fn note_masks(&mut self, vm: VmRef<'_>, viewer: &mut impl Viewer) -> Result<(), CliError> {
-        let view = vm.wait(&BEGUN, None).await?;
-        if !view.secrets.is_empty() {
-            self.rest(vm, (u64::MAX, u64::MAX), true, viewer).await?;
+        if self.has_secrets {
+            self.rest(vm, (u64::MAX, u64::MAX), viewer).await?;
         }
         Ok(())
     }
@@ -128,7 +129,6 @@ impl Follower {
         &mut self,
         vm: VmRef<'_>,
         (out, err): (u64, u64),
-        has_secrets: bool,
         viewer: &mut impl Viewer,
     ) -> Result<bool, CliError> {
         for (stream, name, mut skip) in
@@ -145,7 +145,7 @@ impl Follower {
             while let Some(bytes) = record.next().await? {
                 for byte in &bytes {
                     stars = if *byte == b'*' { stars.saturating_add(1) } else { 0 };
-                    self.is_masked |= has_secrets && stars >= MASK.len();
+                    self.is_masked |= self.has_secrets && stars >= MASK.len();
                 }
                 let known = usize::try_from(skip).unwrap_or(usize::MAX).min(bytes.len());
                 skip -= u64::try_from(known).unwrap_or(0);
