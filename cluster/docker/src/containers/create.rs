@@ -54,10 +54,10 @@ pub async fn create(
     }
     let mut request = request::read(body)?;
     let image = image(&gateway, &mut request).await?;
-    resolve(&gateway, &mut request, &image).await?;
+    resolve(&gateway, &mut request, &image).await.map_err(wrong_field)?;
     let id = VmId::from_parts(now_ms(), client::random()?);
     let (wanted, mut record) = (std::mem::take(&mut request.volumes), std::mem::take(&mut request.record));
-    let (mut vm, copied) = translate(&gateway, id, name, request, &image).await?;
+    let (mut vm, copied) = translate(&gateway, id, name, request, &image).await.map_err(wrong_field)?;
     record.id = Some(id);
     record.anonymous = wanted.iter().filter(|it| it.is_anonymous()).map(|it| it.name.clone()).collect();
     hold_back_claims(&mut vm, &mut record);
@@ -163,7 +163,7 @@ async fn translate(
     if gateway.is_for_guest() {
         return Ok((vm, Vec::new()));
     }
-    let folders = options.settings.mounts.folders().map_err(wrong_mount)?;
+    let folders = options.settings.mounts.folders()?;
     let receiver = Receiver {
         placement: &vm.spec.placement,
         on_node_loss: None,
@@ -172,12 +172,11 @@ async fn translate(
         is_dry_run: false,
     };
     let copied = local_mounts::attach(&gateway.context, &folders, &mut vm.attachments, receiver).await;
-    Ok((vm, copied.map_err(wrong_mount)?))
+    Ok((vm, copied?))
 }
 
 /// After 404 a client would pull the image, and after 409 it would look for a container with the name.
-fn wrong_mount(error: impl Into<Error>) -> Error {
-    let error = error.into();
+fn wrong_field(error: Error) -> Error {
     if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::CONFLICT) {
         Error::invalid(error.message)
     } else {
@@ -248,7 +247,10 @@ async fn deliver(gateway: &Arc<Gateway>, created: VmView, copied: Vec<Folder>) -
         return Ok(());
     }
     let (shared, vm) = (Arc::clone(gateway), created.clone());
-    let work = async move || Ok(folders::deliver_to_any(&shared.context, &vm, &copied).await?);
+    let work = async move || {
+        let vm = Container::from(vm).prepare_for_files(&shared).await?.vm;
+        Ok(folders::deliver_to_any(&shared.context, &vm, &copied).await?)
+    };
     let delivered = pipe::on_thread(work).await;
     if delivered.is_err() {
         let key = created.id.to_string();

@@ -27,17 +27,18 @@ fn docker_create_gives_the_vm_of_blixard_create_or_names_the_field(c: &Cluster) 
     let Some(_gateway) = serve(c) else { return };
     c.good("./d network create front; mkdir site");
     for line in [
-        "img serve",
+        "-v $PWD/site:/site:ro img serve",
         "-m 96M --cpus 1.5 -e A=b=c -e UNSET -l k=v -w /srv -u 1:2 --stop-timeout 3 --stop-signal INT img a -b",
         "--entrypoint serve --cap-drop ALL --cap-add chown --ulimit nofile=5:6 --sysctl net.a=1 --pids-limit 9 \
          --security-opt no-new-privileges --group-add 7 --oom-score-adj -3 --init --cpu-shares 2 img",
-        "-v data:/a:ro -v $PWD/site:/b --mount type=tmpfs,dst=/c,tmpfs-mode=700 --tmpfs /d:size=1m --read-only \
+        "-v data:/a:ro --mount type=tmpfs,dst=/c,tmpfs-mode=700 --tmpfs /d:size=1m --read-only \
          --shm-size 8m --mount src=data,dst=/e,volume-nocopy,ro img serve",
         "--network front --network-alias www --add-host a:192.0.2.1 --dns 192.0.2.2 --dns-search b.test \
          --health-cmd 'a b' --health-interval 1500ms --health-retries 2 --restart on-failure:3 img serve",
     ] {
+        let restart = if line.contains("--restart") { "" } else { "--restart no" };
         let made = ["blixard", "./d"].map(|client| {
-            c.good(format!("{client} create --name vm --hostname h --restart no --pull never {line}"));
+            c.good(format!("{client} create --name vm --hostname h --pull never {restart} {line}"));
             let mut vm = c.vm("vm");
             c.good("blixard rm vm");
             // The gateway has its record, and expects a client for the output.
