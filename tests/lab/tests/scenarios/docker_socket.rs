@@ -26,7 +26,7 @@ fn call(vm: &str, method: &str, path: &str, body: &str) -> String {
 fn the_socket_gives_a_vm_its_project_and_nothing_else_wherever_it_runs(cluster: &Cluster) {
     let [first, second] = cluster.hosts();
     first.import("debian");
-    first.enter("mkdir /srv/site; echo private >/srv/site/file; blixard share add /srv/site");
+    first.enter("mkdir /srv/site; echo private >/srv/site/file; blixard share add --read-only /srv/site");
     first
         .enter("blixard -p other create --name foreign busybox true; blixard create --name own busybox true");
     // Its creator's token is gone before the first request.
@@ -44,7 +44,7 @@ fn the_socket_gives_a_vm_its_project_and_nothing_else_wherever_it_runs(cluster: 
     let events = first.enter(&call("client", "GET", "/events?since=1&until='$(date +%s)'", ""));
     assert!(events.contains("own") && !events.contains("foreign"), "{events}");
     first.fails(
-        "blixard exec -u 1000 client curl -sS --unix-socket /var/run/docker.sock http://d/_ping",
+        "blixard exec -u 1000:1000 client curl -sS --unix-socket /var/run/docker.sock http://d/_ping",
         "(7)",
     );
 
