@@ -17,8 +17,8 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 
     -addext subjectAltName=IP:10.77.0.1 -keyout "$folder/pebble/key.pem" -out "$folder/pebble/cert.pem" 2>/dev/null
 tar -C "$work/root" -xf "$folder/busybox.tar"
 strip -o "$work/root/bin/traefik" "$work/tools/bin/traefik"
-ldd "$work/root/bin/traefik" | grep -oE '\s/\S+' | xargs -n 1 | tar -h --hard-dereference -cT - 2>/dev/null |
-    tar -C "$work/root" -x --keep-directory-symlink
+# It needs the loader, but no library.
+install -D /lib64/ld-linux-x86-64.so.2 "$work/root/lib64/ld-linux-x86-64.so.2"
 cp "$folder/pebble/cert.pem" "$work/root/pebble.pem"
 tar -C "$work/root" --numeric-owner -cf "$folder/traefik.tar.new" .
 mv "$folder/traefik.tar.new" "$folder/traefik.tar"
