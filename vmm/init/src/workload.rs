@@ -218,7 +218,8 @@ fn spawn(
         || File::options().read(true).write(true).custom_flags(libc::O_NOCTTY).open("/dev/console").ok();
     let console = if streams.is_none() { open() } else { None };
     let has_terminal = console.is_some() || streams.as_ref().is_some_and(|streams| streams.is_terminal);
-    let terminal = has_terminal.then_some(if is_init_of_a_system(&workload.args) { "linux" } else { "xterm" });
+    let terminal =
+        has_terminal.then_some(if is_init_of_a_system(&workload.args) { "linux" } else { "xterm" });
     let options = SpawnOptions { terminal, make_directory: true, is_process_1 };
     let (mut command, identity) = command::prepare(workload, options)?;
     // `/sbin/init` is a link to systemd in many images.

@@ -30,7 +30,8 @@ pub fn add(
     let old = Attachments { mounts, shares, docker_sockets, ..view.attachments.own_mounts() };
     let mut new = old.clone();
     if clears {
-        (new.shares, new.tmpfs, new.docker_sockets, new.anonymous, new.anonymous_options) = Default::default();
+        (new.shares, new.tmpfs, new.docker_sockets, new.anonymous, new.anonymous_options) =
+            Default::default();
         // The folders and anonymous volumes of a compose service are no volumes that the user has attached.
         new.mounts.retain(is_derived);
         // A writable copy is data of the VM's disk.
@@ -53,8 +54,9 @@ pub fn add(
     if let (Some(members), Value::Object(changes)) =
         (patch.as_object_mut(), difference(&json!(old), &json!(new)))
     {
-        members
-            .retain(|name, _| !["mounts", "tmpfs", "anonymous", "copies", "shares", "docker_sockets"].contains(&name.as_str()));
+        members.retain(|name, _| {
+            !["mounts", "tmpfs", "anonymous", "copies", "shares", "docker_sockets"].contains(&name.as_str())
+        });
         members.extend(changes);
     }
     Ok(())
