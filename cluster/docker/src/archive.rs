@@ -24,6 +24,7 @@ use crate::boot::Booted;
 use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::gateway::{Gateway, Shared};
+use crate::images::catalog::Catalog;
 use crate::pipe::{self, Incoming, TAR, on_thread};
 use crate::query::Query;
 
@@ -120,12 +121,25 @@ async fn send(booted: Booted, args: Vec<String>) -> Result<Response> {
     }))
 }
 
+/// Without a user, Docker too keeps the owners of an archive.
+async fn has_user(booted: &Booted) -> Result<bool> {
+    let (vm, catalog) = (&booted.container.vm, Catalog::read(&booted.gateway).await?);
+    let id = catalog.id_of(vm);
+    let of_image = catalog.images.iter().find(|it| it.id == id).map(|it| &it.first.config.user);
+    Ok(vm.spec.user.as_ref().or(of_image).is_some_and(|user| !user.is_empty()))
+}
+
+/// Init never replaces a folder with a file or the reverse, as `noOverwriteDirNonDir` asks.
 async fn write(State(gateway): Shared, Path(name): Path<String>, query: Query, body: Body) -> Result<()> {
+    let input = Incoming::new(body, gateway.limits.upload().await?);
     let (booted, path, entry) = find(gateway, &name, &query).await?;
     if entry.final_kind() != Kind::Folder {
         return Err(Error::invalid("extraction point is not a directory"));
     }
-    let (stream, input) = (booted.stream().await?, Incoming::new(body));
+    if query.flag("copyUIDGID") && has_user(&booted).await? {
+        return Err(Error::invalid("copyUIDGID: files cannot go to the container's user; leave out -a"));
+    }
+    let stream = booted.stream().await?;
     on_thread(async move || {
         let failed = |error| CliError::local("cannot read the archive", error);
         let source = move |out: &mut dyn io::Write| {

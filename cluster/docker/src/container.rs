@@ -67,6 +67,11 @@ impl From<VmView> for Container {
 }
 
 impl Container {
+    /// Whether the gateway removes it after its end. An attached `blixard run --rm` removes its own VM.
+    pub fn is_removed_at_end(&self) -> bool {
+        self.record.is_own && self.vm.spec.auto_remove.is_some()
+    }
+
     /// The container with this id, name or beginning of an id.
     pub async fn find(gateway: &Gateway, name: &str) -> Result<Self> {
         let plain = name.trim_prefix('/');

@@ -3,10 +3,15 @@
 use std::collections::BTreeMap;
 
 use blixard_cli_base::options::moments::parse_moment;
-use regex_lite::Regex;
+use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
+
+/// Most patterns of one key, and their bytes together. The memory of a search grows with their groups.
+const PATTERNS_MAX: usize = 64;
+const PATTERN_BYTES_MAX: usize = 4096;
+const COMPILED_BYTES_MAX: usize = 64 << 10;
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -56,8 +61,17 @@ impl Filters {
     }
 
     /// The values of a key as regular expressions.
-    pub fn patterns(&self, key: &str) -> Patterns {
-        Patterns(self.values(key).iter().map(|text| (text.clone(), Regex::new(text).ok())).collect())
+    pub fn patterns(&self, key: &str) -> Result<Patterns> {
+        let texts = self.values(key);
+        let refused = || Error::invalid(format!("invalid filter '{key}': too many or too large patterns"));
+        if texts.len() > PATTERNS_MAX || texts.iter().map(String::len).sum::<usize>() > PATTERN_BYTES_MAX {
+            return Err(refused());
+        }
+        let compile = |text: &String| match RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build() {
+            Err(error) if error.to_string().contains("size limit") => Err(refused()),
+            other => Ok((text.clone(), other.ok())),
+        };
+        texts.iter().map(compile).collect::<Result<_>>().map(Patterns)
     }
 
     pub fn flag(&self, key: &str) -> Result<Option<bool>> {

@@ -10,6 +10,7 @@ use blixard_cli_base::remote::context::Context;
 use tokio::sync::broadcast;
 
 use crate::forwards::Forwards;
+use crate::limits::Limits;
 use crate::memory::Memory;
 use crate::readers::Readers;
 
@@ -49,6 +50,7 @@ pub struct Gateway {
     pub context: Context,
     pub caller: Caller,
     pub shared_volumes: bool,
+    pub limits: Limits,
     pub memory: Memory,
     pub readers: Readers,
     pub forwards: Forwards,
@@ -60,10 +62,15 @@ impl Gateway {
     pub fn new(settings: Settings) -> Self {
         let Settings { client, project, caller, shared_volumes } = settings;
         let output = Output { format: Format::Notes, quiet: true };
+        let limits = match caller {
+            Caller::User { .. } => Limits::default(),
+            Caller::Guest { read_only } => Limits::of_guest(&project, read_only),
+        };
         Self {
             context: Context { client, project, output },
             caller,
             shared_volumes,
+            limits,
             memory: Memory::default(),
             readers: Readers::default(),
             forwards: Forwards::default(),

@@ -1,6 +1,7 @@
 //! Bodies of requests and responses that are streams.
 
 use std::io::{self, Read};
+use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::http::header::CONTENT_TYPE;
@@ -12,9 +13,12 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::error::{Error, Result};
+use crate::limits::Place;
 
 pub const JSON: &str = "application/json";
 pub const TAR: &str = "application/x-tar";
+/// Longest pause of an upload. `docker save` prepares a large image for minutes.
+const PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// The writing side of a response.
 #[derive(Clone)]
@@ -81,18 +85,20 @@ pub struct Incoming {
     parts: BodyDataStream,
     part: Bytes,
     runtime: Handle,
+    _place: Place,
 }
 
 impl Incoming {
-    pub fn new(body: Body) -> Self {
-        Self { parts: body.into_data_stream(), part: Bytes::new(), runtime: Handle::current() }
+    pub fn new(body: Body, place: Place) -> Self {
+        Self { parts: body.into_data_stream(), part: Bytes::new(), runtime: Handle::current(), _place: place }
     }
 }
 
 impl Read for Incoming {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.part.is_empty() {
-            let Some(part) = self.runtime.block_on(self.parts.next()) else { return Ok(0) };
+            let next = async { tokio::time::timeout(PAUSE_MAX, self.parts.next()).await };
+            let Some(part) = self.runtime.block_on(next)? else { return Ok(0) };
             self.part = part.map_err(io::Error::other)?;
         }
         (&mut self.part).reader().read(buffer)

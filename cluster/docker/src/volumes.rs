@@ -90,13 +90,18 @@ async fn read(gateway: &Gateway, name: &str) -> Result<Option<NamedVolume>> {
 }
 
 async fn find(gateway: &Gateway, name: &str) -> Result<NamedVolume> {
-    read(gateway, name).await?.ok_or_else(|| Error::not_found(format!("get {name}: no such volume")))
+    let found = read(gateway, name).await?.filter(is_shown);
+    found.ok_or_else(|| Error::not_found(format!("get {name}: no such volume")))
 }
 
 /// Snapshots, the disks of VMs and the folders of compose services are no volumes in Docker's sense.
+fn is_shown(volume: &NamedVolume) -> bool {
+    !volume.snapshot && vm_of_disk(&volume.name).is_none() && !volume.labels.contains_key(FOLDER_LABEL)
+}
+
 async fn all(gateway: &Gateway) -> Result<Vec<NamedVolume>> {
     let mut all = gateway.client().call(endpoint::ListVolumes.at([gateway.project()])).await?.items;
-    all.retain(|it| !it.snapshot && vm_of_disk(&it.name).is_none() && !it.labels.contains_key(FOLDER_LABEL));
+    all.retain(is_shown);
     Ok(all)
 }
 
@@ -152,7 +157,7 @@ pub async fn with_use(gateway: &Gateway, containers: &[Container]) -> Result<Vec
 
 async fn list(State(gateway): Shared, query: Query) -> Result<Json<Value>> {
     let filters = query.filters("dangling driver label name")?;
-    let (names, dangling) = (filters.patterns("name"), filters.flag("dangling")?);
+    let (names, dangling) = (filters.patterns("name")?, filters.flag("dangling")?);
     let containers = if dangling.is_some() { Container::all(&gateway).await? } else { Vec::new() };
     let mut all = all(&gateway).await?;
     // Scripts remove what is dangling, so that is only what a prune could delete.
@@ -169,7 +174,7 @@ async fn list(State(gateway): Shared, query: Query) -> Result<Json<Value>> {
 
 async fn create(
     State(gateway): Shared,
-    Body(body): Body<serde_json::Map<String, Value>>,
+    Body(body, _place): Body<serde_json::Map<String, Value>>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let mut fields = Fields::new(body);
     let labels = fields.take("Labels")?;

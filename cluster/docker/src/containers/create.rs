@@ -40,7 +40,7 @@ const ATTACHED: AutoRemove = AutoRemove { delay_ms: 10_000 };
 pub async fn create(
     State(gateway): Shared,
     query: Query,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let name = query.text("name").map(|name| name.trim_prefix('/').to_owned());
     if let Some(name) = &name {

@@ -10,6 +10,17 @@ use clap::{Args, Command, FromArgMatches};
 use crate::error::{Error, Result};
 use crate::fields::Fields;
 
+/// Most options of a request, and most entries of its other lists.
+const ENTRIES_MAX: usize = 4096;
+
+/// Refuses a list whose checks would keep the gateway from its other clients.
+pub fn check_length(what: &str, length: usize) -> Result<()> {
+    if length > ENTRIES_MAX {
+        return Err(Error::invalid(format!("{what}: more than {ENTRIES_MAX} entries")));
+    }
+    Ok(())
+}
+
 /// Options, each with the path of its field.
 #[derive(Default)]
 pub struct Line(Vec<(String, String)>);
@@ -55,9 +66,11 @@ impl Line {
 
     /// The error names all fields whose values are refused.
     pub fn parse(&self) -> Result<RunOptions> {
-        parse(&self.0).map_err(|whole| {
+        check_length("the settings of the container", self.0.len())?;
+        let mut command = RunOptions::augment_args(Command::new("run").no_binary_name(true));
+        parse(&mut command, &self.0).map_err(|whole| {
             let alone = |one: &(String, String)| {
-                Some(format!("{}: {}", one.0, reason(&parse(std::slice::from_ref(one)).err()?)))
+                Some(format!("{}: {}", one.0, reason(&parse(&mut command, std::slice::from_ref(one)).err()?)))
             };
             let all = Vec::from_iter(self.0.iter().filter_map(alone).take(16));
             Error::invalid(if all.is_empty() { reason(&whole) } else { all.join("; ") })
@@ -65,10 +78,9 @@ impl Line {
     }
 }
 
-fn parse(options: &[(String, String)]) -> Result<RunOptions, clap::Error> {
-    let command = RunOptions::augment_args(Command::new("run").no_binary_name(true));
+fn parse(command: &mut Command, options: &[(String, String)]) -> Result<RunOptions, clap::Error> {
     let words = options.iter().map(|(_, word)| word.as_str()).chain(["image"]);
-    RunOptions::from_arg_matches_mut(&mut command.try_get_matches_from(words)?)
+    RunOptions::from_arg_matches_mut(&mut command.try_get_matches_from_mut(words)?)
 }
 
 fn reason(error: &clap::Error) -> String {

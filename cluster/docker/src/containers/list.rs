@@ -44,7 +44,7 @@ pub async fn list(State(gateway): Shared, query: Query) -> Result<Json<Vec<Value
             all.retain(|it| if is_before { place(it) < bound } else { place(it) > bound });
         }
     }
-    let (names, is_task) = (filters.patterns("name"), filters.flag("is-task")? == Some(true));
+    let (names, is_task) = (filters.patterns("name")?, filters.flag("is-task")? == Some(true));
     all.retain(|it| {
         (shows_all || it.state().is_running())
             && !is_task

@@ -60,7 +60,7 @@ pub async fn stop(State(gateway): Shared, Path(name): Path<String>, query: Query
 /// Frees ports and name before the response, for the client's next container.
 async fn after_end(gateway: &Gateway, container: &Container) -> Result<StatusCode> {
     gateway.forwards.close(container.vm.id).await;
-    if container.vm.spec.auto_remove.is_some() {
+    if container.is_removed_at_end() {
         remove::soon(gateway, container).await?;
     }
     Ok(StatusCode::NO_CONTENT)

@@ -9,7 +9,7 @@ use blixard_cli_base::options::run::RunOptions;
 use blixard_vmm_api::process::Terminal;
 use serde_json::{Map, Value};
 
-use super::line::Line;
+use super::line::{Line, check_length};
 use super::{host_config, mounts};
 use crate::error::Result;
 use crate::fields::Fields;
@@ -107,7 +107,10 @@ pub fn read(body: Map<String, Value>) -> Result<Request> {
         let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), Some(value.to_owned())));
         options.env.push(pair.unwrap_or((text, None)));
     }
-    let (declared, volumes_from) = (keys(&mut fields, "Volumes")?, host.take("VolumesFrom")?);
+    let (declared, volumes_from) = (keys(&mut fields, "Volumes")?, host.take::<Vec<_>>("VolumesFrom")?);
+    check_length("Volumes", declared.len())?;
+    check_length("HostConfig.VolumesFrom", volumes_from.len())?;
+    check_length("Links", links.len())?;
     host.finish()?;
     fields.finish()?;
     Ok(Request { options, workload, record, nics, links, volumes, volumes_from, declared })

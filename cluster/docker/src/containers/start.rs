@@ -24,7 +24,10 @@ use crate::{streams, volumes};
 /// Other requests may change the same containers meanwhile.
 const ATTEMPTS: u32 = 5;
 
-pub async fn start(State(gateway): Shared, Path(name): Path<String>) -> Result<StatusCode> {
+pub async fn start(State(gateway): Shared, Path(name): Path<String>, query: Query) -> Result<StatusCode> {
+    if query.text("checkpoint").is_some() {
+        return Err(Error::invalid("checkpoint: Blixard does not serve checkpoints"));
+    }
     let container = Container::find(&gateway, &name).await?;
     match container.state() {
         container::State::Paused => {

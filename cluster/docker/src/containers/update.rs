@@ -34,7 +34,7 @@ pub async fn rename(State(gateway): Shared, Path(name): Path<String>, query: Que
 pub async fn update(
     State(gateway): Shared,
     Path(name): Path<String>,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<Json<Value>> {
     let container = Container::find(&gateway, &name).await?;
     let (mut fields, mut line, mut record) = (Fields::new(body), Line::default(), container.record.clone());

@@ -49,8 +49,7 @@ async fn exit_code(gateway: &Gateway, mut container: Container, condition: &str)
     if condition == "not-running" && !runs(&container) {
         return Ok(code(&container).unwrap_or(0));
     }
-    let (held, removes) =
-        (container.clone(), condition == "removed" && container.vm.spec.auto_remove.is_some());
+    let (held, removes) = (container.clone(), condition == "removed" && container.is_removed_at_end());
     let work = async {
         loop {
             // A forced removal kills the workload.

@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use blixard_api::image::ImageConfig;
+use blixard_api::platform::amd64_level;
 use blixard_cli_base::local::upload;
 use blixard_cli_base::remote::commit::change::{self, Change};
 use blixard_cli_base::remote::commit::{Commit, Wanted, settings};
@@ -46,7 +47,7 @@ pub async fn save(gateway: &Gateway, texts: Vec<String>) -> Result<Response> {
 
 /// An archive has its names at its end, so the image gets them after the import.
 pub async fn load(State(gateway): Shared, body: Body) -> Result<Response> {
-    let (input, (tell, names)) = (Incoming::new(body), oneshot::channel());
+    let (input, (tell, names)) = (Incoming::new(body, gateway.limits.upload().await?), oneshot::channel());
     let upload = upload::produced(move |out| {
         let mut copied = Tee(Decoder::new(input)?, out);
         // The node explains what is wrong with an archive.
@@ -131,9 +132,13 @@ pub async fn import(gateway: Arc<Gateway>, query: &Query, body: Body) -> Result<
     if query.text("fromSrc") != Some("-") {
         return Err(Error::invalid("fromSrc: Blixard imports only the body of the request, which is -"));
     }
-    let (name, mut config, input) = (new_name(query)?, ImageConfig::default(), Incoming::new(body));
+    if let Some(platform) = query.text("platform").filter(|it| *it != "linux" && amd64_level(it) != Some(1)) {
+        return Err(Error::invalid(format!("invalid platform {platform}: only linux/amd64 is possible")));
+    }
+    let (name, mut config) = (new_name(query)?, ImageConfig::default());
     change::apply(&changes(query)?, &mut config)?;
     let first = blixard_images::config_entry(&settings::for_import(config));
+    let input = Incoming::new(body, gateway.limits.upload().await?);
     let upload = upload::produced(move |out| {
         io::copy(&mut first.as_slice().chain(Decoder::new(input)?), out).map(drop)
     });
@@ -144,7 +149,7 @@ pub async fn import(gateway: Arc<Gateway>, query: &Query, body: Body) -> Result<
 pub async fn commit(
     State(gateway): Shared,
     query: Query,
-    crate::body::Body(config): crate::body::Body<Map<String, Value>>,
+    crate::body::Body(config, _place): crate::body::Body<Map<String, Value>>,
 ) -> Result<Response> {
     Fields::new(config).finish()?;
     let (name, changes) = (new_name(&query)?, changes(&query)?);

@@ -49,7 +49,7 @@ pub async fn build(State(gateway): Shared, query: Query, headers: HeaderMap, bod
         gateway.client().pull_image(gateway.project(), &pull, |_| {}).await.map_err(failed)?;
     }
     let (file, is_quiet) = (query.text("dockerfile").map(str::to_owned), query.flag("q"));
-    let mut input = Incoming::new(body);
+    let mut input = Incoming::new(body, gateway.limits.upload().await?);
     let mut context = upload::piped(move |out| io::copy(&mut input, out).map(drop));
     Ok(pipe::respond(JSON, |pipe| {
         on_thread(async move || {

@@ -8,7 +8,7 @@ use blixard_api::image::{COMMON, ImageView};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use super::catalog::{Catalog, Image, id, joined, shown_name};
+use super::catalog::{Catalog, Image, id, joined, repository, shown_name};
 use crate::error::{Error, Result};
 use crate::gateway::{Gateway, Shared};
 use crate::ids;
@@ -48,6 +48,15 @@ pub async fn remove(gateway: &Gateway, text: &str, query: &Query) -> Result<Vec<
     let short = ids::short(image.id.trim_prefix("sha256:"));
     let mut records: Vec<_> =
         image.records.iter().filter(|record| record.project != COMMON).cloned().collect();
+    if named.is_none() && text.contains('@') {
+        // A registry's digest names the image only in one repository.
+        let is_there = |it: &ImageView| shown_name(it).map(|name| repository(&name) == repository(text));
+        let has_others = image.records.iter().any(|it| is_there(it) == Some(false));
+        if has_others && image.records.iter().all(|it| is_there(it) != Some(true)) {
+            return Err(Error::no_image(text));
+        }
+        records.retain(|it| is_there(it).unwrap_or(!has_others));
+    }
     if let Some(named) = named {
         // The image goes with its last name.
         let has_others = records.iter().any(|it| it.name != named.name && shown_name(it).is_some());

@@ -19,7 +19,7 @@ use crate::record;
 
 pub async fn create(
     State(gateway): Shared,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let request = read(Fields::new(body))?;
     let name = &request.name;
@@ -63,7 +63,7 @@ fn read(mut fields: Fields) -> Result<CreateNetwork> {
     fields.part("Options")?.finish()?;
     let mut addresses = fields.part("IPAM")?;
     only(&mut addresses, "Driver", &["default"], "the cluster gives out the addresses")?;
-    addresses.ignore("Options");
+    addresses.part("Options")?.finish()?;
     for mut pool in addresses.parts("Config")? {
         let Some(subnet) = pool.text("Subnet")? else {
             pool.finish()?;

@@ -53,7 +53,7 @@ pub async fn link(gateway: &Gateway, text: &str) -> Result<String> {
 pub async fn connect(
     State(gateway): Shared,
     Path(name): Path<String>,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<()> {
     let mut fields = Fields::new(body);
     let container = Container::find(&gateway, &fields.take::<String>("Container")?).await?;
@@ -91,7 +91,7 @@ pub async fn connect(
 pub async fn disconnect(
     State(gateway): Shared,
     Path(name): Path<String>,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<()> {
     let container = Container::find(&gateway, &Fields::new(body).take::<String>("Container")?).await?;
     let network = Network::find(&gateway, &name).await?.view.name;

@@ -34,7 +34,7 @@ pub fn routes() -> Router<Arc<Gateway>> {
 async fn list(State(gateway): Shared, query: Query) -> Result<Json<Vec<Value>>> {
     let filters = query.filters("dangling driver id label name scope type")?;
     let (names, ids, dangling) =
-        (filters.patterns("name"), filters.patterns("id"), filters.flag("dangling")?);
+        (filters.patterns("name")?, filters.patterns("id")?, filters.flag("dangling")?);
     let is_meant = |it: &&Network| {
         names.allow(&it.name)
             && ids.allow(&it.id)

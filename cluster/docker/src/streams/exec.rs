@@ -35,7 +35,7 @@ const SIGHUP: u8 = 1;
 pub async fn create(
     State(gateway): Shared,
     Path(name): Path<String>,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<Response> {
     let (container, mut fields) = (Container::find(&gateway, &name).await?, Fields::new(body));
     let variables: Vec<String> = fields.take("Env")?;
@@ -100,7 +100,7 @@ pub async fn start(
     State(gateway): Shared,
     Path(id): Path<String>,
     hijack: Hijack,
-    Body(body): Body<Map<String, Value>>,
+    Body(body, _place): Body<Map<String, Value>>,
 ) -> Result<Response> {
     let mut fields = Fields::new(body);
     let (detaches, is_raw): (bool, bool) = (fields.take("Detach")?, fields.take("Tty")?);

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::harness::{Case, Cluster, Process, case};
+use crate::image_defaults::{push, start_registry};
 
 pub const ALL: &[Case] = &[
     case!(1, docker_create_gives_the_vm_of_blixard_create_or_names_the_field),
@@ -64,6 +65,11 @@ fn docker_create_gives_the_vm_of_blixard_create_or_names_the_field(c: &Cluster) 
     ] {
         c.fails(format!("./d create {option} img serve"), field);
     }
+    c.fails("./d create $(seq -f --dns-search=d%g 5000) img serve", "more than 4096 entries");
+    c.fails("./d create $(seq -f --volume=/v%g 5000) img serve", "more than 4096 entries");
+    c.fails("./d create img $(seq 20001)", "more than 20000 values");
+    c.fails("./d ps $(seq -f --filter=name=%g 65)", "too many or too large patterns");
+    c.fails("./d ps -f 'name=a{200000}'", "too many or too large patterns");
     c.fails("./d inspect nothing", "o such object");
     c.fails("./d create --pull never other", "No such image: other");
     assert_eq!(c.good("./d ps -aq; ./d volume ls -q"), "data");
@@ -134,6 +140,10 @@ fn exit_codes_reach_the_client_and_prunes_spare_what_docker_has_not_made(c: &Clu
     assert_eq!(c.good("./d volume ls -q"), format!("{anonymous}\nnamed\nown"));
     c.good("./d rm a; ./d volume prune -af; ./d info; ./d version; ./d system df");
     assert_eq!(c.good("./d volume ls -q"), "own");
+    c.good("blixard run --rm -m 64M -v own:/v img exit 0; blixard volume snapshot own early");
+    c.fails("./d volume inspect early", "no such volume");
+    c.fails("./d volume rm early", "no such volume");
+    c.good("./d volume rm -f early; blixard volume inspect early");
 }
 
 fn docker_changes_only_the_images_of_its_project(c: &Cluster) {
@@ -157,4 +167,10 @@ fn docker_changes_only_the_images_of_its_project(c: &Cluster) {
     assert_eq!(names(), "a:1 b:latest img:latest other:latest");
     c.good("./d image prune -af");
     assert_eq!(c.good("blixard image ls -q | xargs"), "img other");
+
+    push(c, "pulled");
+    start_registry();
+    c.good("./d pull localhost:5000/open; ./d tag localhost:5000/open mine");
+    c.good("./d rmi -f localhost:5000/open@sha256:$(sha256sum registry/latest | cut -c-64)");
+    assert_eq!(names(), "img:latest mine:latest other:latest");
 }

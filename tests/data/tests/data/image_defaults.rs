@@ -20,7 +20,7 @@ pub const ALL: &[Case] = &[
 const LOGIN: &str = "YW5uOnNlY3JldA==";
 
 /// Serves the files of [`push`] as `localhost:5000/open`, and with [`LOGIN`] as `localhost:5000/closed`.
-fn start_registry() {
+pub fn start_registry() {
     let listener = TcpListener::bind("127.0.0.1:5000").unwrap();
     thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
@@ -40,7 +40,7 @@ fn start_registry() {
     });
 }
 
-fn push(c: &Cluster, version: &str) {
+pub fn push(c: &Cluster, version: &str) {
     let store = |kind: &str| {
         let digest = format!("sha256:{}", c.good("sha256sum part | cut -c-64"));
         let size = fs::copy("part", format!("registry/{digest}")).unwrap();
