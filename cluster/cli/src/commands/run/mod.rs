@@ -66,7 +66,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
             pull::create(context, options.pull, options.platform.clone(), request).await
         }
     };
-    let created = if options.tty && !options.detach {
+    let created = if options.tty && !options.detach && !may_use_only_console(context).await {
         match Box::pin(create(with_terminal(request.clone()))).await {
             Err(CliError::Client(error)) if error.refusal().is_some_and(upgrade::is_too_new) => {
                 Box::pin(create(request)).await
@@ -85,6 +85,15 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     }
     let RunOptions { tty, interactive, raw, rm, .. } = options;
     attend(context, Foreground { tty, interactive, raw, rm }, &created).await
+}
+
+/// A terminal of the workload needs `vm:exec`, which a policy may forbid alone.
+async fn may_use_only_console(context: &Context) -> bool {
+    let request = endpoint::GetCaller.at([]).query("project", [context.project.as_str()]);
+    context.client.call(request).await.is_ok_and(|caller| {
+        let may = |action: &str| caller.actions.iter().any(|it| it == action);
+        may("vm:console") && !may("vm:exec")
+    })
 }
 
 /// Gives the workload a terminal of its own, without the messages of the kernel that the console has.
