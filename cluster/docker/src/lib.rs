@@ -17,6 +17,7 @@ mod gateway;
 mod guests;
 mod ids;
 mod images;
+mod limits;
 mod memory;
 mod networks;
 mod pipe;
