@@ -1,5 +1,5 @@
-//! Connects the clients of Docker's socket in this host's guests to the gateway. One exec stream waits in each
-//! such guest for its next client. So the node knows who calls, and reads nothing of what they send.
+//! Connects the clients of Docker's socket in this host's guests to the gateway. One exec stream waits in
+//! each such guest for its next client. So the node knows who calls, and reads nothing of what they send.
 
 use std::collections::BTreeMap;
 use std::io;

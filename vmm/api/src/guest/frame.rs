@@ -62,9 +62,9 @@ pub enum Frame {
     /// Both directions: a message in JSON about processes that outlive their connection (see
     /// [`super::processes`]).
     Process(Vec<u8>),
-    /// Host → guest, first: await a client of a [`DockerSocket`](super::stack::DockerSocket). Guest → host:
-    /// it has come. [`Self::Stdout`] then has what it sends, and [`Self::Stdin`] what it gets. An empty
-    /// payload ends that direction.
+    /// Host → guest, first: await a client of a [`DockerSocket`](super::stack::DockerSocket).
+    /// Guest → host: it has come. [`Self::Stdout`] then has what it sends, and [`Self::Stdin`] what it gets.
+    /// An empty payload ends that direction.
     Accept,
     /// Guest → host: bytes from standard output (or the terminal).
     Stdout(Vec<u8>),
