@@ -20,5 +20,9 @@ strip -o "$work/root/bin/traefik" "$work/tools/bin/traefik"
 # It needs the loader, but no library.
 install -D /lib64/ld-linux-x86-64.so.2 "$work/root/lib64/ld-linux-x86-64.so.2"
 cp "$folder/pebble/cert.pem" "$work/root/pebble.pem"
+# In an emulated guest, Traefik takes many minutes to create the key of its account.
+key=$(openssl genrsa 2048 | openssl rsa -traditional -outform DER 2>/dev/null | base64 -w0)
+echo "{\"acme\": {\"Account\": {\"Email\": \"admin@site.test\", \"PrivateKey\": \"$key\"}}}" |
+    install -D -m 600 /dev/stdin "$work/root/certificates/acme.json"
 tar -C "$work/root" --numeric-owner -cf "$folder/traefik.tar.new" .
 mv "$folder/traefik.tar.new" "$folder/traefik.tar"

@@ -63,8 +63,8 @@ pub enum Frame {
     /// [`super::processes`]).
     Process(Vec<u8>),
     /// Host → guest, first: await a client of a [`DockerSocket`](super::stack::DockerSocket).
-    /// Guest → host: it has come. [`Self::Stdout`] then has what it sends, and [`Self::Stdin`] what it gets.
-    /// An empty payload ends that direction.
+    /// Guest → host: it has come. [`Self::Stdout`] then has what it sends, and [`Self::Stdin`] what it
+    /// gets. An empty payload ends that direction.
     Accept,
     /// Guest → host: bytes from standard output (or the terminal).
     Stdout(Vec<u8>),
