@@ -55,8 +55,8 @@ def has_problems(folder: Path, engine: str) -> bool:
     for _, patterns in known:
         if not any(fits(patterns, found) for found in differences):
             problems.append("no longer occurs: " + " ¦ ".join(patterns))
-    summary = f"{engine}: {len(compared)} observations, {len(differences)} differences, {len(problems)} problems"
-    print(*problems, summary, sep="\n")
+    summary = f"{len(compared)} observations, {len(differences)} differences, {len(problems)} problems"
+    print(*problems, f"{engine}: {summary}", sep="\n")
     return bool(problems)
 
 

@@ -95,6 +95,9 @@ pub struct NewPack {
     blobs: Vec<Blob>,
 }
 
+/// The content of a pack with its header, and its blobs.
+pub type Finished = (Vec<u8>, Vec<Blob>);
+
 impl NewPack {
     pub fn bytes(&self) -> usize {
         self.content.len()
@@ -119,8 +122,8 @@ impl NewPack {
         Ok(())
     }
 
-    /// The content with its header, and the blobs. `None` if there are none.
-    pub fn finish(self, cipher: &Cipher) -> Result<Option<(Vec<u8>, Vec<Blob>)>, Error> {
+    /// Returns `None` if there are no blobs.
+    pub fn finish(self, cipher: &Cipher) -> Result<Option<Finished>, Error> {
         let (Self { mut content, blobs }, mut header) = (self, Vec::new());
         if blobs.is_empty() {
             return Ok(None);

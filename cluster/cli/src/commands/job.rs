@@ -5,13 +5,13 @@ use blixard_api::endpoint;
 use blixard_api::job::{JobRun, JobView, RunPhase};
 use clap::{Args, Subcommand};
 
+use crate::commands::job_runs::{follow_run, stored};
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::{change_each, inspect_each, list};
 use crate::output::screen::Screen;
 use crate::remote::console::{copy, leave};
 use crate::remote::context::Context;
-use crate::remote::job_runs::{follow_run, stored};
 use crate::units::{now_ms, show_age};
 
 /// Commands for jobs.
@@ -206,7 +206,7 @@ fn outcome(run: &JobRun) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::remote::job_runs::tests::run;
+    use crate::commands::job_runs::tests::run;
 
     #[test]
     fn runs_are_listed_with_time_and_reason() {

@@ -129,16 +129,18 @@ impl Log {
         for (from, name, is_wanted) in
             [(OutputStream::Stdout, "stdout", stdout), (OutputStream::Stderr, "stderr", stderr)]
         {
-            let mut stream = None;
-            while is_wanted {
-                stream = unless(409, client.logs(project, key, &query(Some(name))).await)?;
+            if !is_wanted {
+                continue;
+            }
+            let mut stream = loop {
+                let stream = unless(409, client.logs(project, key, &query(Some(name))).await)?;
                 if stream.is_some() || attempts == 0 {
-                    break;
+                    break stream;
                 }
                 attempts -= 1;
                 sleep(BEGIN.1).await;
-            }
-            if is_wanted && stream.is_none() && from == OutputStream::Stdout {
+            };
+            if stream.is_none() && from == OutputStream::Stdout {
                 stream = Some(client.logs(project, key, &query(None)).await?);
             }
             if stream.is_some() {

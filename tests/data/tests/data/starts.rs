@@ -41,7 +41,7 @@ fn prepare(c: &Cluster) {
     c.good(format!("blixard run -d --wait ready --name first {OPTIONS}; blixard rm -f --wait first"));
     let has_spares = || {
         let log = text("1/agent.log");
-        let has_vmm = log[logged..].contains("blank VMM ready") || log.contains("get no spare VMMs");
+        let has_vmm = log.split_at(logged).1.contains("blank VMM ready") || log.contains("get no spare VMMs");
         has_vmm && !files("1/agent/spares").is_empty()
     };
     until("there are spares", has_spares);
@@ -99,7 +99,7 @@ impl Before {
     /// Keeps at most so many new records, and none after the launch. Returns whether that is among them.
     fn keep_records(&self, most: usize) -> bool {
         let (ledger, mut bytes, mut has_launch) = (text(LEDGER), self.ledger, false);
-        for line in ledger[self.ledger..].split_inclusive('\n').take(most) {
+        for line in ledger.split_at(self.ledger).1.split_inclusive('\n').take(most) {
             bytes += if has_launch { 0 } else { line.len() };
             has_launch |= line.contains(r#""launching""#);
         }

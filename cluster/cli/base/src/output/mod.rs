@@ -6,7 +6,6 @@ pub mod gathered;
 pub mod joined;
 pub mod ports;
 pub mod progress;
-pub mod rates;
 pub mod results;
 pub mod screen;
 pub mod standby;

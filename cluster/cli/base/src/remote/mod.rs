@@ -15,7 +15,6 @@ pub mod forward;
 pub mod guest;
 pub mod images;
 pub mod inactive;
-pub mod job_runs;
 pub mod kernels;
 pub mod kill;
 pub mod lifecycle;

@@ -6,11 +6,11 @@ use blixard_api::job::{CreateJob, JobSettings};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
 
+use crate::commands::job_runs::follow_run;
 use crate::error::CliError;
 use crate::options::run::RunOptions;
 use crate::output::results::created;
 use crate::remote::context::Context;
-use crate::remote::job_runs::follow_run;
 use crate::remote::pull::with_image;
 
 /// Creates the job that `run` asks for. One that runs once is followed until it has ended, as a VM is.

@@ -7,12 +7,12 @@ use blixard_api::endpoint;
 use blixard_api::job::{JobRun, RunPhase};
 use blixard_api::vm::VmView;
 
-use super::console::{copy, leave};
-use super::context::Context;
 use crate::error::{CliError, code};
 use crate::exit::ended;
 use crate::output::printable;
 use crate::output::screen::Screen;
+use crate::remote::console::{copy, leave};
+use crate::remote::context::Context;
 
 /// Pause before a job is looked at again.
 const LOOK: Duration = Duration::from_millis(500);
