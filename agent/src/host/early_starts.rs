@@ -62,7 +62,10 @@ impl Core {
     pub(super) fn is_ahead_of_plan(&self, vm: VmId) -> bool {
         let entry = self.vms.get(&vm).filter(|entry| !entry.vmm.is_running());
         let Some(recorded) = entry.and_then(|entry| entry.recorded.as_ref()) else { return false };
-        let (is_lost, is_unconfirmed) = (self.has_lost_plan_of(recorded), self.has_unconfirmed_plan);
+        // A start without the mark of its plan has begun only after that plan was flushed.
+        let may_be_early = recorded.begun.is_none() || recorded.begun_under.is_some();
+        let (is_lost, is_unconfirmed) =
+            (self.has_lost_plan_of(recorded), self.has_unconfirmed_plan && may_be_early);
         (is_lost || is_unconfirmed)
             && match self.planned.get(&vm) {
                 Some(plan) => plan.epoch == recorded.epoch && plan.start < recorded.begun_start(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use blixard_api::client::exec::{self, ReceiveError, Received};
 use blixard_api::client::{ClientError, LogsQuery, Stream};
+use blixard_api::vm::VmView;
 use blixard_vmm_api::guest::frame::{FROM_NOW, Frame};
 use blixard_vmm_api::mask::MASK;
 use blixard_vmm_api::output::OutputStream;
@@ -50,6 +51,8 @@ pub struct Follower {
     has_secrets: bool,
     /// Output came from a record that has masks.
     pub is_masked: bool,
+    /// The VM, if it had ended before this client was connected.
+    pub ended: Option<VmView>,
 }
 
 /// Counts what a viewer gets.
@@ -89,6 +92,7 @@ impl Follower {
             self.has_secrets = !view.secrets.is_empty();
             if ended(&view) {
                 let is_recorded = self.rest(vm, self.shown, viewer).await?;
+                self.ended = Some(view);
                 return Ok(if is_recorded { End::Recorded } else { End::Unrecorded });
             }
             let stream = match vm.client.exec(vm.project, vm.name).await {

@@ -75,7 +75,7 @@ pub async fn follow(
         left = provide_input(vm, options, send) => left.map(|()| false),
     };
     shown.end().await?;
-    Ok(has_stayed?.then_some(Followed { last, is_masked: follower.is_masked }))
+    Ok(has_stayed?.then_some(Followed { last: last.or(follower.ended), is_masked: follower.is_masked }))
 }
 
 /// Returns when the user has detached.
