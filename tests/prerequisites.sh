@@ -133,7 +133,8 @@ for group in "$@"; do
         program openssl openssl
         program strace strace
         program curl curl
-        program docker docker-cli
+        # Debian 12 has this client only with its daemon, which would change the machine's firewall.
+        ! apt-cache show docker-cli >/dev/null 2>&1 || program docker docker-cli
         program docker-registry docker-registry
         program haproxy haproxy
         program nbdcopy libnbd-bin

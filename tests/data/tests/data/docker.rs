@@ -141,9 +141,9 @@ fn exit_codes_reach_the_client_and_prunes_spare_what_docker_has_not_made(c: &Clu
     c.good("./d rm a; ./d volume prune -af; ./d info; ./d version; ./d system df");
     assert_eq!(c.good("./d volume ls -q"), "own");
     c.good("blixard run --rm -m 64M -v own:/v img exit 0; blixard volume snapshot own early");
-    c.fails("./d volume inspect early", "no such volume");
-    c.fails("./d volume rm early", "no such volume");
-    c.good("./d volume rm -f early; blixard volume inspect early");
+    c.fails("./d volume inspect own@early", "no such volume");
+    c.fails("./d volume rm own@early", "no such volume");
+    c.good("./d volume rm -f own@early; blixard volume inspect own@early");
 }
 
 fn docker_changes_only_the_images_of_its_project(c: &Cluster) {
@@ -172,5 +172,6 @@ fn docker_changes_only_the_images_of_its_project(c: &Cluster) {
     start_registry();
     c.good("./d pull localhost:5000/open; ./d tag localhost:5000/open mine");
     c.good("./d rmi -f localhost:5000/open@sha256:$(sha256sum registry/latest | cut -c-64)");
-    assert_eq!(names(), "img:latest mine:latest other:latest");
+    // The other name stays, and still knows the repository from which it came.
+    assert_eq!(names(), "img:latest localhost:5000/open:<none> mine:latest other:latest");
 }
