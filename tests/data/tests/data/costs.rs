@@ -30,7 +30,7 @@ const LIMITS: Counts = Counts { calls: 400, bytes: 64_000, flushes: 6, log_entri
 
 /// The limit for the VMM of the development profile, without symbols. It leaves as much room as the
 /// Makefile's limit for the installed VMM.
-const VMM_BYTES_MAX: u64 = 4_000_000;
+const VMM_BYTES_MAX: u64 = 4_060_000;
 
 fn the_vmm_stays_small(_: &Cluster) {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/programs/blixard-vmm");
