@@ -75,8 +75,8 @@ enum Bench {
     /// Memory and start of one node with 10,000 VMs, and a million VMs created and deleted. Starts the node
     /// itself.
     Node(node::Options),
-    /// Commands, endpoints and SDK calls with 1, 100 and 5,000 things. Starts the nodes itself. Run it through
-    /// `bench/many.sh`, which adds a host for `compose`.
+    /// Commands, endpoints and SDK calls with 1, 100 and 5,000 things. Starts the nodes itself. Run it
+    /// through `bench/many.sh`, which adds a host for `compose`.
     Many(many::Options),
     /// `stats` for 1,000 real VMs with small guests, compared with `ps`. Run it as the command of a new
     /// `blixard dev`: it raises the overcommit of that node.

@@ -8,31 +8,14 @@ use blixard_vmm_api::VmConfig;
 use blixard_vmm_api::snapshot::MemoryConfig;
 use blixard_vmm_api::spare::{DESCRIPTORS_MAX, GO, READY, RUN};
 
-use crate::arch::x86_64::prefault::{self, PrefaultError};
+use crate::arch::x86_64::prefault;
 use crate::descriptors::Descriptors;
 use crate::devices::generation;
-use crate::machine::{Board, Source};
+use crate::machine::{Board, Source, SpareError};
 use crate::memory::pages;
 use crate::poll::{Owner, Poll};
 use crate::snapshot::Id;
 use crate::{StartError, fd_passing, own_process, signals};
-
-/// Why a spare does not run a VM.
-#[derive(Debug, thiserror::Error)]
-pub enum SpareError {
-    /// The nested page tables cannot be filled.
-    #[error("cannot map the pages of the template into the guest")]
-    Prefault(#[from] PrefaultError),
-    /// The socket has failed, or its message is wrong.
-    #[error("cannot receive the VM")]
-    Handover(#[source] io::Error),
-    /// The kernel refuses the limit that came with the VM.
-    #[error("cannot limit the size of files")]
-    Limit(#[source] io::Error),
-    /// The VM does not fit what was prepared.
-    #[error("the VM needs another template or none, other memory options, a CPU baseline or more devices")]
-    Differs,
-}
 
 /// What a spare has prepared.
 pub struct Spare {

@@ -4,6 +4,8 @@
 
 mod args;
 mod commands;
+mod job_runs;
+mod rates;
 mod rollout;
 mod trace;
 

@@ -14,3 +14,6 @@ mod standstill;
 pub mod survey;
 pub mod upgrade;
 pub mod wait;
+
+/// Most requests that a client has open at once. Each needs a connection.
+pub const REQUESTS_AT_ONCE: usize = 16;

@@ -9,8 +9,8 @@ use blixard_api::vm::VmView;
 use blixard_api::{ProjectStr, endpoint};
 use futures::future::join_all;
 
+use crate::REQUESTS_AT_ONCE;
 use crate::error::{Error, Kind, unless};
-use crate::wait::REQUESTS_AT_ONCE;
 
 /// Most owners that an error names.
 const NAMED_MAX: usize = 3;

@@ -11,8 +11,6 @@ use crate::error::{Error, Kind};
 use crate::exit::{ended, exit_code, failed, unknown};
 use crate::standstill::{Standstill, activity, is_queued};
 
-/// Most requests that a client has open at once. Each needs a connection.
-pub const REQUESTS_AT_ONCE: usize = 16;
 /// Longest wait of one request. A longer wait takes several requests.
 pub const ONE_WAIT: Duration = Duration::from_secs(300);
 /// Time between two checks of a VM while a progress line is shown.

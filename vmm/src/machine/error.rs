@@ -5,6 +5,7 @@ use std::io;
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::config::ConfigError;
 
+use crate::arch::x86_64::prefault::PrefaultError;
 use crate::boot_error::BootError;
 use crate::descriptors::DescriptorError;
 use crate::devices::generation::GenerationError;
@@ -15,7 +16,6 @@ use crate::pci::FUNCTIONS_MAX;
 use crate::sandbox::SandboxError;
 use crate::snapshot::codec::Invalid;
 use crate::snapshot::restore_error::RestoreError;
-use crate::spare::SpareError;
 use crate::vcpu::VcpuError;
 use crate::vfio::VfioError;
 use crate::virtio::balloon::BalloonError;
@@ -25,6 +25,23 @@ use crate::virtio::net::NetError;
 use crate::virtio::pmem::PmemError;
 use crate::virtio::rng::RngError;
 use crate::virtio::vsock::VsockError;
+
+/// Why a spare does not run a VM.
+#[derive(Debug, thiserror::Error)]
+pub enum SpareError {
+    /// The nested page tables cannot be filled.
+    #[error("cannot map the pages of the template into the guest")]
+    Prefault(#[from] PrefaultError),
+    /// The socket has failed, or its message is wrong.
+    #[error("cannot receive the VM")]
+    Handover(#[source] io::Error),
+    /// The kernel refuses the limit that came with the VM.
+    #[error("cannot limit the size of files")]
+    Limit(#[source] io::Error),
+    /// The VM does not fit what was prepared.
+    #[error("the VM needs another template or none, other memory options, a CPU baseline or more devices")]
+    Differs,
+}
 
 /// Why a VM does not start.
 #[derive(Debug, thiserror::Error)]

@@ -22,6 +22,7 @@ use blixard_vmm_api::template::Assignment;
 use blixard_vmm_api::{ExitReason, VmConfig};
 use kvm_ioctls::{VcpuFd, VmFd};
 
+pub(crate) use self::error::SpareError;
 pub use self::error::StartError;
 use self::error::set;
 use crate::arch::x86_64::acpi::HostDevices;

@@ -5,8 +5,8 @@ use blixard_api::endpoint;
 use blixard_api::job::{JobRun, JobView, RunPhase};
 use clap::{Args, Subcommand};
 
-use crate::commands::job_runs::{follow_run, stored};
 use crate::error::CliError;
+use crate::job_runs::{follow_run, stored};
 use crate::output::Table;
 use crate::output::results::{change_each, inspect_each, list};
 use crate::output::screen::Screen;
@@ -206,7 +206,7 @@ fn outcome(run: &JobRun) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::job_runs::tests::run;
+    use crate::job_runs::tests::run;
 
     #[test]
     fn runs_are_listed_with_time_and_reason() {

@@ -10,10 +10,10 @@ use blixard_api::stats::{StatsList, VmStats};
 use clap::Args;
 use tokio::time::{Instant, sleep_until};
 
-use crate::commands::rates::{self, VmUse, show_pair, show_percent};
 use crate::error::CliError;
 use crate::output::results::list;
 use crate::output::{Table, printable};
+use crate::rates::{self, VmUse, show_pair, show_percent};
 use crate::remote::context::Context;
 use crate::units::show_bytes;
 
@@ -188,7 +188,7 @@ fn table(vms: &[VmUse], wide: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::rates::tests::{list, vm};
+    use crate::rates::tests::{list, vm};
 
     #[test]
     fn the_table_is_that_of_docker_stats_and_shows_only_named_vms() {

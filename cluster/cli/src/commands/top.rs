@@ -9,11 +9,11 @@ use clap::{Args, ValueEnum};
 use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::commands::rates::{self, NodeUse, VmUse, show_pair, show_percent};
 use crate::error::CliError;
 use crate::local::signals;
 use crate::output::terminal::{self, RawMode};
 use crate::output::{Table, printable};
+use crate::rates::{self, NodeUse, VmUse, show_pair, show_percent};
 use crate::remote::context::Context;
 use crate::units::{parse_duration, show_bytes};
 
@@ -295,7 +295,7 @@ mod tests {
     use blixard_api::stats::NodeStats;
 
     use super::*;
-    use crate::commands::rates::tests::{list, vm};
+    use crate::rates::tests::{list, vm};
 
     const VIEW: View = View { sort: Column::Cpu, reverse: false, hosts: true, skip: 0 };
 

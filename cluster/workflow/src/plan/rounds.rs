@@ -8,7 +8,7 @@ use blixard_api::rollout::progress::{Step, Task};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Round {
     AwaitServices,
-    AwaitClient,
+    AwaitFiles,
     /// A VM with a higher number may have to follow one with a lower number to its node.
     Create(usize),
     CopyFiles,
@@ -24,7 +24,7 @@ pub(super) enum Round {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
     CheckReplicas,
-    AwaitClient,
+    AwaitFiles,
     Prepare,
     Change,
     RenewVolume,

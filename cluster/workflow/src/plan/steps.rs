@@ -269,7 +269,7 @@ impl<'a> List<'a> {
         self.together(begun.into_iter().map(|(name, id)| (name, Task::Vm(id, VmTask::AwaitReady))));
     }
 
-    /// If a replacement is only complete in a later round, the failure of another service would leave it down.
+    /// If a replacement ends in a later round, the failure of another service would leave it down.
     fn needs_own_stage(&self, (service, changes): Changed<'_, '_>) -> bool {
         let is_slow = |change: &VmChange<'_>| match change.action {
             Action::Replace(old, _) => !service.files.is_empty() || self.renews_volume(service, old),
@@ -338,7 +338,7 @@ impl<'a> List<'a> {
             rounds.add(Round::Create(round + at.min(1)), name, Task::Vm(*id, VmTask::Create(creation)));
         }
         if !service.files.is_empty() {
-            rounds.add(Round::AwaitClient, &service.name, Task::AwaitClient);
+            rounds.add(Round::AwaitFiles, &service.name, Task::AwaitClient);
             new.iter()
                 .for_each(|(name, id)| rounds.add(Round::CopyFiles, name, Task::Vm(*id, VmTask::CopyFiles)));
         }
@@ -414,7 +414,7 @@ impl<'a> List<'a> {
             add(Part::CheckReplicas, name, Task::Vm(old.id, VmTask::CheckReplicas));
         }
         if has_files {
-            add(Part::AwaitClient, name, Task::AwaitClient);
+            add(Part::AwaitFiles, name, Task::AwaitClient);
             add(Part::CopyFiles, name, Task::Vm(id, VmTask::CopyFiles));
         }
         if is_tried {

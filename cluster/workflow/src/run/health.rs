@@ -13,10 +13,11 @@ use blixard_api::vm::{Desired, VmView};
 use futures::future::try_join_all;
 
 use super::Runner;
+use crate::REQUESTS_AT_ONCE;
 use crate::error::{Error, Kind, unless};
 use crate::exit::{ended, exit_code, failed, how_it_ended, works};
 use crate::plan::reverse::config;
-use crate::wait::{ONE_WAIT, REQUESTS_AT_ONCE, VmRef};
+use crate::wait::{ONE_WAIT, VmRef};
 
 /// A VM without a health check must have run for this long after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(2);

@@ -1,6 +1,6 @@
 //! Prints what commands of several nouns have in common: lists, details, and the names of what was changed.
 
-use blixard_workflow::wait::REQUESTS_AT_ONCE;
+use blixard_workflow::REQUESTS_AT_ONCE;
 use futures::StreamExt;
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use blixard_api::vm::{ReasonCode, VmView};
 use blixard_api::{Client, ProjectName, VolumeId, client};
-pub use blixard_workflow::wait::REQUESTS_AT_ONCE;
+pub use blixard_workflow::REQUESTS_AT_ONCE;
 use blixard_workflow::wait::VmRef;
 
 use crate::error::CliError;

@@ -6,8 +6,8 @@ use blixard_api::job::{CreateJob, JobSettings};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
 
-use crate::commands::job_runs::follow_run;
 use crate::error::CliError;
+use crate::job_runs::follow_run;
 use crate::options::run::RunOptions;
 use crate::output::results::created;
 use crate::remote::context::Context;
