@@ -9,7 +9,7 @@ use crate::error::CliError;
 const LIBEXEC: [&str; 2] = ["/usr/libexec/blixard", "/usr/lib/blixard"];
 
 /// Finds a program: in `folder` if given, otherwise beside this program, in its `../libexec/blixard`, in
-/// [`LIBEXEC`] and in PATH.
+/// `LIBEXEC` and in PATH.
 pub fn find(folder: Option<&Path>, name: &str) -> Result<PathBuf, CliError> {
     let candidates: Vec<PathBuf> = match folder {
         Some(folder) => vec![folder.join(name)],
