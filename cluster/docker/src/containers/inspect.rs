@@ -162,7 +162,7 @@ fn network_settings(container: &Container, image: &ImageConfig, around: &Surroun
         }
     }
     let endpoints = around.endpoints(container);
-    // Older clients read the default network's values here.
+    // Docker's API repeats the default network's values here.
     let old = |name: &str, empty: Value| {
         endpoints.get(BRIDGE).and_then(|it| it.get(name)).cloned().unwrap_or(empty)
     };

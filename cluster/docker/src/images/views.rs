@@ -22,7 +22,7 @@ pub async fn list(State(gateway): Shared, query: Query) -> Result<Json<Vec<Value
     for name in filters.values("since") {
         times.start = times.start.max(catalog.find(&gateway, name).await?.0.first.created_at_ms + 1);
     }
-    // Older clients name the reference in a parameter of its own.
+    // Early versions of Docker's API have the reference in the parameter `filter`.
     let patterns: Vec<&str> =
         filters.values("reference").iter().map(String::as_str).chain(query.all("filter")).collect();
     let is_named =
